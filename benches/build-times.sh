@@ -5,23 +5,26 @@
 #   ci-warm     .ci/run in another clone, after a change in apiserver
 #   test-cold   cargo test --workspace, nothing built before
 #   test-warm   the same, built before
-#   up          cargo run --release -- up -f examples/web/, until the pods are Ready
+#   up          the README's first command, until the pods are Ready
+#   both        that, and then cargo test --workspace in the same clone
 #   embed       the first cargo test of a new crate that depends on coracle, without the feature wasm
 #   embed-wasm  the same with it
 #   edit        one line changed in apiserver, until that crate's tests have run
 #   dist        the build of profile dist, and the size of its binary
 #
 # A warm row prepares itself unless its cold row ran before. Processor time excludes Docker Engine and its containers.
+# CORACLE_BENCH_COMMIT names another commit, for a ratio.
 # The builds need room in TMPDIR. Only the logs stay there.
 set -euo pipefail
 
-ROWS=(ci-cold ci-warm test-cold test-warm up embed embed-wasm edit dist)
+ROWS=(ci-cold ci-warm test-cold test-warm up both embed embed-wasm edit dist)
 [ $# -gt 0 ] || set -- "${ROWS[@]}"
 for row; do
   [[ " ${ROWS[*]} " == *" $row "* ]] || { echo "there is no row $row: ${ROWS[*]}" >&2 && exit 2; }
 done
 
 TOP=$(git -C "$(dirname "${BASH_SOURCE[0]}")" rev-parse --show-toplevel)
+COMMIT=$(git -C "$TOP" rev-parse --short "${CORACLE_BENCH_COMMIT:-HEAD}")
 LOGS=$(mktemp -d "${TMPDIR:-/tmp}/coracle-build-times.XXXXXX")
 WORK=$LOGS/work
 trap 'rm -rf "$WORK"' EXIT
@@ -47,6 +50,7 @@ clone() {
   rm -rf "$WORK/clones"
   git clone --quiet "$TOP" "$WORK/clones/$1"
   cd "$WORK/clones/$1"
+  git checkout --quiet "$COMMIT"
   export CARGO_BUILD_TARGET_DIR=$PWD/target
   prepare cargo fetch --locked
 }
@@ -57,7 +61,7 @@ change() { sed -i '0,/^\(pub[^ ]* \)\?fn .*{$/s//&\n    std::hint::black_box(())
 # `up` asks for Ctrl-C when the pods are Ready. The data and its key stay out of the user's home.
 until_ready() {
   XDG_DATA_HOME=$PWD/target/data XDG_CONFIG_HOME=$PWD/target/config KUBECONFIG=$PWD/target/kubeconfig \
-    cargo run --release -- up -f examples/web/ >up.log 2>&1 &
+    $(sed -n 's/^\$ \(cargo run .*\)/\1/p' README.md) >up.log 2>&1 &
   local pid=$!
   while kill -0 "$pid" && ! grep -q 'Press Ctrl-C' up.log; do sleep 0.5; done
   cat up.log
@@ -91,7 +95,7 @@ END
   printf '%-10s  %s crates\n' "$row" "$(grep -c 'Compiling ' "$LOGS/$row.log")"
 }
 
-echo "commit $(git -C "$TOP" rev-parse --short HEAD), $(nproc) processors, logs in $LOGS"
+echo "commit $COMMIT, $(nproc) processors, logs in $LOGS"
 for row; do
   case $row in
     ci-cold)
@@ -114,9 +118,10 @@ for row; do
       [ -d "$WORK/clones/test" ] || { clone test && prepare cargo test --workspace; }
       measure cargo test --workspace
       ;;
-    up)
+    up | both)
       clone up
       measure until_ready
+      [ "$row" = up ] || measure cargo test --workspace
       ;;
     embed) embed '"client"' ;;
     embed-wasm) embed '"client", "wasm"' ;;

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # search.sh FOLDER: measures the runs of a search against one start of etcd with kube-apiserver, five times each in turn.
 #
-# The search is that of examples/search_test.rs for the correct operator, in a crate with the Cargo.toml of docs/testing.md.
+# The search is that of examples/search_test.rs for the correct operator, in a crate with the Cargo.toml of docs/guides/testing.md.
 # A start lasts until /readyz answers, as envtest waits for it. It needs etcd, kube-apiserver, openssl and curl on the path;
 # conda-forge has the first two in `etcd` and `kubernetes-server`. It reads processor times from Linux's /proc.
 set -euo pipefail

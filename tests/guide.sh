@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# guide.sh FOLDER: follows docs/testing.md word for word, in a new crate FOLDER/databases outside the workspace.
+# guide.sh FOLDER: follows docs/guides/testing.md word for word, in a new crate FOLDER/databases outside the workspace.
 # It fails unless the search prints the guide's report, the report's last line replays it, and the guide's fix mends it.
 set -euo pipefail
 
@@ -14,7 +14,7 @@ block() {
   awk -v fence="\`\`\`$1" -v wanted="$2" '
     inside && $0 == "```" { exit }
     inside { print }
-    $0 == fence && ++seen == wanted { inside = 1 }' "$TOP/docs/testing.md"
+    $0 == fence && ++seen == wanted { inside = 1 }' "$TOP/docs/guides/testing.md"
 }
 
 # fails_with_report COMMAND: runs the command, which must fail and print the guide's report.

@@ -73,8 +73,8 @@ pub(crate) enum Version {
 pub(crate) fn run<T: DeserializeOwned>(cluster: &Cluster, work: Work) -> anyhow::Result<T> {
     let order = Order {
         address: cluster.address().context("the cluster listens")?,
-        token: cluster.token().to_owned(),
-        ca_certificate: cluster.ca_certificate().to_owned(),
+        token: cluster.token(),
+        ca_certificate: cluster.ca_certificate(),
         work,
     };
     let mut child = Command::new(std::env::current_exe()?)
@@ -107,7 +107,7 @@ pub fn main() -> anyhow::Result<()> {
 }
 
 /// A connection that offers one version of HTTP, and speaks it.
-#[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
+#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
 pub(crate) async fn connect(order: &Order, version: Version) -> anyhow::Result<TokioIo<TlsStream<TcpStream>>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(order.ca_certificate.as_bytes())?)?;

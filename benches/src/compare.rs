@@ -1,12 +1,14 @@
 //! The processor time of one binary against that of another: `CORACLE_BENCH_PROGRAM` against `CORACLE_BENCH_BASELINE`.
 //!
-//! The machine's speed drifts. So the two take turns, each time in a new process, and a ratio is the median of the rounds' ratios.
+//! The machine's speed changes within seconds. So the two do the same work at the same time, each round in new processes.
+//! A ratio is the median of the rounds' ratios.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::ensure;
 use serde_json::{Value, json};
+use tokio::sync::Barrier;
 
 use crate::load::{self, Api, ApiConnection, Load, Writes};
 use crate::program::{self, Node};
@@ -36,9 +38,9 @@ const ROWS: [(&str, Target); 4] = [
 
 /// Measures the control plane of both binaries.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
-    in_turns(report, ROWS, async |program, _| {
-        let (plain, with_operator) = (pod(program, false).await?, pod(program, true).await?);
-        let [create, get] = requests(program).await?;
+    side_by_side(report, ROWS, async |program, _, both| {
+        let (plain, with_operator) = (pod(program, both, false).await?, pod(program, both, true).await?);
+        let [create, get] = requests(program, both).await?;
         Ok([plain, with_operator, create, get])
     })
     .await
@@ -52,20 +54,17 @@ enum Side {
 }
 
 /// Runs the rounds, and reports each row. `times` gives one binary's microseconds for each row.
-async fn in_turns<const N: usize>(
+async fn side_by_side<const N: usize>(
     report: &mut Report,
     rows: [(&str, Target); N],
-    times: impl AsyncFn(&Path, Side) -> anyhow::Result<[f64; N]>,
+    times: impl AsyncFn(&Path, Side, &Barrier) -> anyhow::Result<[f64; N]>,
 ) -> anyhow::Result<()> {
     let programs = [program::named(program::MEASURED)?, program::named("CORACLE_BENCH_BASELINE")?];
     let mut rounds = Vec::new();
     for number in 0..ROUNDS {
-        let (mut round, mut order) = ([[0.0; N]; 2], [Side::Measured, Side::Baseline]);
-        // The second of two runs may profit from the first, or suffer from it.
-        order.rotate_left(number % 2);
-        for side in order {
-            round[side as usize] = times(&programs[side as usize], side).await?;
-        }
+        let both = Barrier::new(2);
+        let of = |side: Side| Box::pin(times(&programs[side as usize], side, &both));
+        let round: [[f64; N]; 2] = tokio::try_join!(of(Side::Measured), of(Side::Baseline))?.into();
         progress(&format!("round {number}, microseconds of the program and of the baseline: {round:.0?}"));
         rounds.push(round);
     }
@@ -82,21 +81,29 @@ async fn in_turns<const N: usize>(
     Ok(())
 }
 
-/// The node's processor time for each of `count` parts of some work, in microseconds.
-async fn each<T>(node: &Node, count: usize, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<f64> {
+/// The node's processor time for each of `count` parts of some work, in microseconds. Both sides begin and leave together.
+async fn each<T>(
+    node: &Node,
+    both: &Barrier,
+    count: usize,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<f64> {
+    both.wait().await;
     let before = process_cpu(node.pid())?;
     work.await?;
-    Ok(process_cpu(node.pid())?.saturating_sub(before).as_secs_f64() * 1e6 / count as f64)
+    let used = process_cpu(node.pid())?.saturating_sub(before);
+    both.wait().await;
+    Ok(used.as_secs_f64() * 1e6 / count as f64)
 }
 
-async fn pod(program: &Path, has_operator: bool) -> anyhow::Result<f64> {
+async fn pod(program: &Path, both: &Barrier, has_operator: bool) -> anyhow::Result<f64> {
     let dir = tempfile::tempdir()?;
     let node = Node::up(program, dir.path(), &["--memory", "--nodes", "0", "--fake-nodes", &NODES.to_string()]).await?;
     if has_operator {
         install_operator(&node.api).await?;
     }
     tokio::time::sleep(START_REST).await;
-    each(&node, PODS, Fleet::new(node.api.clone()).grow(PODS)).await
+    each(&node, both, PODS, Fleet::new(node.api.clone()).grow(PODS)).await
 }
 
 /// Installs a policy for ConfigMaps and a webhook for Secrets, and checks that both are in force.
@@ -127,11 +134,11 @@ async fn install_operator(api: &Api) -> anyhow::Result<()> {
 }
 
 /// The times of a create and of a get.
-async fn requests(program: &Path) -> anyhow::Result<[f64; 2]> {
+async fn requests(program: &Path, both: &Barrier) -> anyhow::Result<[f64; 2]> {
     let dir = tempfile::tempdir()?;
     let node = Node::up(program, dir.path(), &["--nodes", "0", "--fake-nodes", "1"]).await?;
-    let create = each(&node, CREATES, load::run(&node.api, "map", CLIENTS, CREATES)).await?;
-    Ok([create, each(&node, READS, load::run(&Reader(node.api.clone()), "", CLIENTS, READS)).await?])
+    let create = each(&node, both, CREATES, load::run(&node.api, "map", CLIENTS, CREATES)).await?;
+    Ok([create, each(&node, both, READS, load::run(&Reader(node.api.clone()), "", CLIENTS, READS)).await?])
 }
 
 /// A load that reads the first ConfigMap in place of each write.

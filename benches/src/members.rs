@@ -112,8 +112,8 @@ pub fn main() -> anyhow::Result<()> {
         let cluster = builder.start_timeout(PATIENCE).start().await?;
         let started = Started {
             address: cluster.address().context("it listens")?,
-            token: cluster.token().to_owned(),
-            ca_certificate: cluster.ca_certificate().to_owned(),
+            token: cluster.token(),
+            ca_certificate: cluster.ca_certificate(),
         };
         println!("{}", serde_json::to_string(&started)?);
         // Run until the parent process is gone.

@@ -14,13 +14,14 @@ mod costs;
 mod fleet;
 mod full;
 mod members;
+mod worker;
 
 pub(crate) use fleet::Fleet;
 
 /// The argument that selects this bench.
 pub const ARGUMENT: &str = "scale";
 
-const GROUPS: [&str; 6] = ["pods", "wasm", "binding", "growth", "full", "members"];
+const GROUPS: [&str; 7] = ["pods", "wasm", "binding", "growth", "full", "members", "worker"];
 /// How long a group may take.
 const GROUP_MAX: Duration = Duration::from_mins(15);
 
@@ -38,7 +39,7 @@ impl Size {
     }
 }
 
-/// Runs the named groups, or all of them.
+/// Runs the named groups, or all that need no other binary.
 pub fn main(arguments: &[String]) -> anyhow::Result<()> {
     let (mut size, mut groups) = (Size { nodes: 5_000, pods: 150_000 }, Vec::new());
     let mut arguments = arguments.iter().map(String::as_str);
@@ -57,7 +58,7 @@ pub fn main(arguments: &[String]) -> anyhow::Result<()> {
     ensure!(size.pods <= size.nodes * 100, "the bench needs a node for every 100 pods");
     match groups[..] {
         [group] => return run(group, size),
-        [] => groups.extend(GROUPS),
+        [] => groups.extend(GROUPS.iter().filter(|group| **group != "worker")),
         _ => {}
     }
     let mut failed = Vec::new();
@@ -82,6 +83,7 @@ fn run(group: &str, size: Size) -> anyhow::Result<()> {
             "binding" => binding::measure(&mut report, Size { pods: size.pods.min(20_000), ..size }).await,
             "growth" => costs::growth(&mut report, size.at_most(100_000)).await,
             "full" => full::measure(&mut report, size).await,
+            "worker" => worker::measure(&mut report, size.at_most(20_000)).await,
             _ => members::measure(&mut report, size.at_most(20_000)).await,
         }
     });

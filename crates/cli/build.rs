@@ -1,9 +1,6 @@
-//! Builds the binary's embedded data: the example's second release, and the descriptions of Kubernetes' types.
+//! Builds the example's second release.
 //!
 //! It needs no WebAssembly target, because `images/web.wasm` is in the repository. `examples/guests/README.md` says how to rebuild that file.
-
-#[path = "build/descriptions.rs"]
-mod descriptions;
 
 use std::path::PathBuf;
 use std::{env, fs};
@@ -12,11 +9,14 @@ use std::{env, fs};
 const RELEASE: &[u8] = b"release=v1";
 
 fn main() {
-    for input in ["build", "build.rs", "Cargo.toml", "images"] {
-        println!("cargo::rerun-if-changed={input}");
+    println!("cargo::rerun-if-changed=images");
+    // Windows gives the main thread a stack of 1 MiB, where Linux and macOS give 8.
+    match env::var("TARGET").expect("cargo sets TARGET").split_once("-windows-") {
+        Some((_, "msvc")) => println!("cargo::rustc-link-arg-bins=/STACK:8388608"),
+        Some(_) => println!("cargo::rustc-link-arg-bins=-Wl,--stack,8388608"),
+        None => {}
     }
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
-    descriptions::write(&out.join("descriptions.zlib"));
     let mut module = fs::read("images/web.wasm").expect("the module is in the repository");
     let at = module.windows(RELEASE.len()).position(|text| text == RELEASE).expect("the module names its release");
     module[at + RELEASE.len() - 1] = b'2';

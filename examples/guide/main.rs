@@ -1,4 +1,4 @@
-//! The crate of `docs/testing.md` after its bug is mended. `tests/guide.sh` follows the guide outside the workspace, bug included.
+//! The crate of `docs/guides/testing.md` after its bug is mended. `tests/guide.sh` follows the guide outside the workspace, bug included.
 #![expect(missing_docs, reason = "the guide shows only the code")]
 
 extern crate self as databases;
@@ -17,7 +17,7 @@ pub use operator::*;
 #[test]
 fn the_guide_has_these_files_word_for_word() {
     let blocks = |language| {
-        include_str!("../../docs/testing.md").split("```").filter_map(move |block| block.strip_prefix(language))
+        include_str!("../../docs/guides/testing.md").split("```").filter_map(move |block| block.strip_prefix(language))
     };
     let side = |other| -> String {
         let lines = blocks("diff\n").flat_map(str::lines).filter(|line| !line.starts_with(other));

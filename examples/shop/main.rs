@@ -1,4 +1,4 @@
-//! A shop whose pricing rules are WebAssembly components. `docs/embedding.md` builds it from an empty folder.
+//! A shop whose pricing rules are WebAssembly components. `docs/guides/embedding.md` builds it from an empty folder.
 //!
 //! `PUT /rules/NAME` installs or updates a rule, and `GET /quote/NAME/SKU/COUNT` asks it for a price.
 

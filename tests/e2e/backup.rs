@@ -2,22 +2,24 @@
 
 use std::fs;
 
+use serde_json::json;
+
 use crate::harness::{Cluster, Options};
 use crate::tests;
 
 tests! {
-    a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew: [Kubectl],
-    a_survivor_is_made_a_cluster_and_the_others_are_told_of: [Kubectl],
+    a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew: [],
+    a_survivor_is_made_a_cluster_and_the_others_are_told_of: [],
 }
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 fn a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew() {
     let mut cluster = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
-    cluster.kubectl("create configmap kept --from-literal=a=b");
+    cluster.create("configmap/kept", json!({"data": {"a": "b"}}));
     let saved = cluster.coracle(&["snapshot", "save", "a.backup"]).ok();
     assert!(saved.contains("objects at revision") && saved.contains("coracle/keys/"), "{saved}");
-    cluster.kubectl("create configmap lost --from-literal=a=b");
+    cluster.create("configmap/lost", json!({"data": {"a": "b"}}));
     let seen = revision(&cluster);
     let address = cluster.address();
     cluster.signal("KILL");
@@ -33,14 +35,14 @@ fn a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew() {
     assert_eq!(occupied, "error: data is not empty: restore into a directory that is not there yet\n");
 
     cluster.start(&["--nodes", "0", "--listen", &address]);
-    assert_eq!(cluster.kubectl("get configmaps -o name"), "configmap/kept\nconfigmap/kube-root-ca.crt\n");
+    assert_eq!(cluster.names("configmaps"), ["kept", "kube-root-ca.crt"]);
     check_watches_begin_anew(&cluster, seen);
-    cluster.kubectl("create configmap lost --from-literal=a=c");
+    cluster.create("configmap/lost", json!({"data": {"a": "c"}}));
 }
 
 fn a_survivor_is_made_a_cluster_and_the_others_are_told_of() {
     let mut cluster = Cluster::with(&Options { arguments: &["--nodes", "0", "--members", "3"], ..Options::default() });
-    cluster.kubectl("create configmap kept --from-literal=a=b");
+    cluster.create("configmap/kept", json!({"data": {"a": "b"}}));
     let seen = revision(&cluster);
     let recover = ["recover", "--force-new-cluster", "--data-dir", "data"];
     let in_use = cluster.coracle(&recover).fails();
@@ -55,7 +57,7 @@ fn a_survivor_is_made_a_cluster_and_the_others_are_told_of() {
     let recovered = cluster.coracle(&recover).ok();
     assert!(recovered.starts_with("Member 2 continues alone, with everything up to entry "), "{recovered}");
     cluster.start(&["--nodes", "0", "--listen", &address]);
-    assert_eq!(cluster.kubectl("get configmaps -o name"), "configmap/kept\nconfigmap/kube-root-ca.crt\n");
+    assert_eq!(cluster.names("configmaps"), ["kept", "kube-root-ca.crt"]);
     check_watches_begin_anew(&cluster, seen);
     let members = cluster.coracle(&["members"]).ok();
     assert_eq!(members.matches("leader").count(), 1, "{members}");
@@ -72,6 +74,6 @@ fn check_watches_begin_anew(cluster: &Cluster, seen: u64) {
     assert!(watch.text.contains(r#""code":410"#) && watch.text.contains("Expired"), "{watch:?}");
     let now = revision(cluster);
     assert!(now > seen + 500_000_000, "{now} after {seen}");
-    let kubectl = cluster.kubectl_fails(&format!("get --raw {MAPS}?resourceVersion={seen}&resourceVersionMatch=Exact"));
-    assert!(kubectl.contains("too old resource version"), "{kubectl}");
+    let list = cluster.read(&format!("{MAPS}?resourceVersion={seen}&resourceVersionMatch=Exact")).status();
+    assert!(list.contains("too old resource version"), "{list}");
 }

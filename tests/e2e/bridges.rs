@@ -6,6 +6,9 @@ use crate::tests;
 
 tests! {
     containers_of_two_hosts_reach_services_and_pods_and_policies_hold_on_their_bridges_too: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("curl"), Members(2)],
+    a_connect_is_refused_where_nothing_listens: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Members(2)],
+    a_container_sees_the_address_of_its_client: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("curl"), Members(2)],
+    each_member_of_one_process_keeps_local_traffic_on_its_node: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Members(3)],
 }
 
 const IMAGE: &str = "coracle.test/datagrams:1";
@@ -48,6 +51,27 @@ metadata: {name: stranger, labels: {app: stranger}}
 spec: {nodeName: host-0, terminationGracePeriodSeconds: 1, containers: [
   {name: main, image: coracle.test/datagrams:1, command: [sleep, '100000']}]}
 ";
+
+/// Each node has a server that answers with its client's address.
+const MIRRORS: &str = r##"
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: mirror}
+spec:
+  selector: {matchLabels: {app: mirror}}
+  template:
+    metadata: {labels: {app: mirror}}
+    spec: {terminationGracePeriodSeconds: 0, containers: [{name: main, image: "coracle.test/busybox:1", command: [sh, -c,
+      'mkdir /tmp/cgi-bin; cd /tmp; printf "#!/bin/sh\necho; echo \$REMOTE_ADDR \$(hostname)" >cgi-bin/index.cgi; chmod +x cgi-bin/*; exec httpd -f -p 0.0.0.0:80']}]}
+---
+{apiVersion: v1, kind: Service, metadata: {name: local}, spec: {type: NodePort, selector: {app: mirror}, internalTrafficPolicy: Local,
+  externalTrafficPolicy: Local, ports: [{name: open, port: 80, nodePort: 31880}, {name: closed, port: 81}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: empty}, spec: {selector: {app: none}, ports: [{port: 80}]}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: client}, spec: {nodeName: host-0, terminationGracePeriodSeconds: 0,
+  containers: [{name: main, image: "coracle.test/busybox:1", command: [sleep, "100000"]}]}}
+"##;
 
 struct World {
     hosts: Hosts,
@@ -93,6 +117,14 @@ impl World {
 
     fn field(&self, what: &str, path: &str) -> String {
         self.kubectl(&["get", what, "-o", &format!("jsonpath={{{path}}}")]).ok()
+    }
+
+    /// Starts the mirrors, and returns the name and the address of each.
+    fn mirrors(&self) -> Vec<(String, String)> {
+        self.apply(MIRRORS);
+        self.kubectl(&["rollout", "status", "daemonset/mirror", "--timeout=80s"]).ok();
+        let pods = self.kubectl(&["get", "pods", "-l", "app=mirror", "-o", "name"]).ok();
+        pods.lines().map(|pod| (pod.trim_start_matches("pod/").to_owned(), self.field(pod, ".status.podIP"))).collect()
     }
 
     /// Runs a command in a pod.
@@ -148,6 +180,52 @@ fn containers_of_two_hosts_reach_services_and_pods_and_policies_hold_on_their_br
     for mut member in world.members {
         member.signal("INT");
     }
+}
+
+fn a_connect_is_refused_where_nothing_listens() {
+    let world = World::up();
+    let mut closed = vec![("empty".to_owned(), "80"), ("local".to_owned(), "81")];
+    for (_, address) in world.mirrors() {
+        eventually("the open port answers", || world.page("client", &address));
+        closed.push((address, "81"));
+    }
+    for (host, port) in closed {
+        let ran = world.exec("client", &["busybox", "nc", &host, port]);
+        assert!(ran.stderr.contains("Connection refused"), "{ran:?}");
+    }
+    let ran = world.hosts.exec(0, &["busybox", "nc", &world.field("service/empty", ".spec.clusterIP"), "80"]);
+    assert!(ran.stderr.contains("Connection refused"), "{ran:?}");
+}
+
+fn a_container_sees_the_address_of_its_client() {
+    let world = World::up();
+    for host in world.mirrors().iter().map(|(_, address)| address.as_str()).chain(["local"]) {
+        eventually("the server answers", || world.page("client", host));
+        let own = world.field("pod/client", ".status.podIP");
+        eventually(&format!("{host} sees {own}"), || match world.page("client", host) {
+            Ok(page) if page.starts_with(&format!("{own} ")) => Ok(()),
+            other => Err(other),
+        });
+    }
+    world.hosts.exec(1, &["ip", "address", "add", "10.77.0.99/32", "dev", "lo"]).ok();
+    let url = format!("http://{}:31880/", Hosts::address(0));
+    let page = world.hosts.exec(1, &["curl", "-s", "--max-time", "10", "--interface", "10.77.0.99", &url]).ok();
+    assert!(page.starts_with("10.77.0.99 "), "{page}");
+}
+
+fn each_member_of_one_process_keeps_local_traffic_on_its_node() {
+    let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
+    let engine = Engine::new(Some(hosts.name(0)));
+    let socket = Docker::at(&engine.host()).socket().to_owned();
+    let program = hosts.on(0, &crate::harness::program(cluster.directory()));
+    cluster.run_program(program, &["up", "--members", "3", "--host-network", "auto", "--docker", &socket]);
+    let world = World { hosts, members: vec![cluster], _engines: vec![engine] };
+    for (pod, _) in world.mirrors() {
+        let page = eventually("the Service answers", || world.page(&pod, "local"));
+        assert!(page.contains(&pod), "{pod} has reached {page}");
+    }
+    world.kubectl(&["wait", "nodes", "--all", "--for=condition=coracle.dev/HostNetwork", "--timeout=60s"]).ok();
+    assert!(!world.members[0].output().contains("do not reach Services"), "{}", world.members[0].output());
 }
 
 fn services_and_pods_are_reached(world: &World, service: &str, far: &str) {

@@ -54,8 +54,8 @@ fn creating(cluster: &User) {
     done("create deployment idle --image=shop/web:v1 --replicas=0", "deployment.apps/idle created");
     done("run single --image=shop/web:v1 --port=8080 --labels=app=single", "pod/single created");
     done("expose pod single --port=80 --target-port=8080", "service/single exposed");
-    assert_eq!(cluster.apply(WEB), "deployment.apps/web created\n");
-    assert_eq!(cluster.apply(WEB), "deployment.apps/web unchanged\n");
+    assert_eq!(cluster.kubectl_apply(WEB), "deployment.apps/web created\n");
+    assert_eq!(cluster.kubectl_apply(WEB), "deployment.apps/web unchanged\n");
     done("wait --for=condition=Available deployment/web --timeout=60s", "deployment.apps/web condition met");
     done("wait --for=condition=Ready pod/single --timeout=60s", "pod/single condition met");
     done("wait --for=jsonpath={.status.phase}=Running pod/single --timeout=60s", "pod/single condition met");

@@ -8,11 +8,11 @@ use crate::harness::{Cluster, Docker, Options, eventually};
 use crate::tests;
 
 tests! {
-    a_flood_of_log_stays_within_its_bounds: [Kubectl, Docker, Alone],
-    a_container_that_fills_the_disk_is_evicted_wherever_it_writes: [Kubectl, Docker],
+    a_flood_of_log_stays_within_its_bounds: [Docker, Alone],
+    a_container_that_fills_the_disk_is_evicted_wherever_it_writes: [Docker],
     commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone: [Kubectl, Docker],
-    a_fork_bomb_meets_the_limit_of_processes_and_its_pod_can_be_deleted: [Kubectl, Docker, Alone],
-    volumes_in_memory_outlive_containers_and_have_parts: [Kubectl, Docker],
+    a_fork_bomb_meets_the_limit_of_processes_and_its_pod_can_be_deleted: [Docker, Alone],
+    volumes_in_memory_outlive_containers_and_have_parts: [Docker],
 }
 
 /// The most bytes of a container's log in Docker: two files of 10 MiB, plus the overshoot before a rotation.
@@ -67,7 +67,9 @@ fn a_flood_of_log_stays_within_its_bounds() {
     let id = eventually("it has begun", || {
         docker.containers("coracle.dev/pod=loud").into_iter().find(|id| setting.is_main(id)).ok_or(())
     });
-    let path = docker.inspect(&id, "{{.LogPath}}");
+    // The Engine names no path for the log driver `local`.
+    let root = docker.run(&["info", "--format", "{{.DockerRootDir}}"]).ok();
+    let path = format!("{}/containers/{}", root.trim(), docker.inspect(&id, "{{.Id}}"));
     let mut largest = 0;
     let text = crate::harness::eventually_within(std::time::Duration::from_mins(5), "all of it was written", || {
         largest = largest.max(size_of_log(&path));
@@ -75,7 +77,7 @@ fn a_flood_of_log_stays_within_its_bounds() {
         if answer.text.ends_with("over\n") { Ok(answer.text) } else { Err(answer.text.len()) }
     });
     assert!(text.len() < 64 << 10, "three lines are cut into pieces of 16 KiB at most");
-    assert!(largest > 0 || !can_read(&path), "the log is where Docker says");
+    assert!(largest > 0 || !can_read(&path), "the log is in the container's folder");
     assert!(largest <= DOCKER_LOG_MAX, "Docker kept {largest} bytes of log");
     let whole = cluster.http().get(&format!("{PODS}/loud/log"));
     assert!(whole.text.len() <= 1 << 20, "{} bytes are kept", whole.text.len());
@@ -91,9 +93,7 @@ fn can_read(path: &str) -> bool {
 
 /// The size of a container's log on Docker's disk.
 fn size_of_log(path: &str) -> u64 {
-    let folder = std::path::Path::new(path).parent().expect("it is in a folder");
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let logs = entries.filter(|entry| entry.file_name().to_string_lossy().contains("-json.log"));
+    let logs = std::fs::read_dir(format!("{path}/local-logs")).into_iter().flatten().flatten();
     logs.filter_map(|entry| entry.metadata().ok()).map(|found| found.len()).sum()
 }
 
@@ -178,7 +178,7 @@ fn a_fork_bomb_meets_the_limit_of_processes_and_its_pod_can_be_deleted() {
     let limit: i64 = setting.docker.inspect(&id, "{{.HostConfig.PidsLimit}}").parse().expect("a number");
     assert!((1..=4_096).contains(&limit), "{limit}");
     setting.neighbour_is_well();
-    cluster.kubectl("delete pod bomb --timeout=60s");
+    cluster.delete("pod/bomb");
     setting.neighbour_is_well();
 }
 
@@ -202,7 +202,7 @@ fn volumes_in_memory_outlive_containers_and_have_parts() {
     wait(cluster, "parts", "was restarted", |status| container(status)["restartCount"].as_u64() >= Some(1));
     // The contents survive a restart.
     logs(cluster, "parts", |text| text.starts_with("made\nx\n"));
-    cluster.kubectl("delete pod parts --timeout=30s");
+    cluster.delete("pod/parts");
     eventually("nothing of the pod is left", || {
         let volumes =
             docker.run(&["volume", "ls", "-q", "--filter", &format!("label=coracle.dev/node={}", docker.node)]).ok();

@@ -6,17 +6,21 @@ use crate::harness::{Cluster, Docker, IMAGE, Options, User, eventually, http_get
 use crate::tests;
 
 tests! {
-    a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind: [Kubectl, Docker],
-    pods_that_come_at_once_to_a_new_node_are_each_made_once: [Kubectl, Docker],
-    containers_end_as_docker_says_and_that_is_told: [Kubectl, Docker],
-    a_containers_last_words_are_in_its_log_though_no_newline_ends_them: [Kubectl, Docker],
-    containers_have_the_volumes_rights_and_neighbours_that_their_pod_says: [Kubectl, Docker],
+    a_long_line_of_a_log_keeps_its_characters_and_its_end: [Docker],
+    a_claim_gets_the_pods_group: [Docker],
+    a_token_belongs_to_the_pods_only_user: [Docker, Namespaces],
+    an_attached_client_ends_with_its_input_and_the_container_reads_on: [Kubectl, Docker],
+    a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind: [Docker],
+    pods_that_come_at_once_to_a_new_node_are_each_made_once: [Docker],
+    containers_end_as_docker_says_and_that_is_told: [Docker],
+    a_containers_last_words_are_in_its_log_though_no_newline_ends_them: [Docker],
+    containers_have_the_volumes_rights_and_neighbours_that_their_pod_says: [Docker],
     the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change: [Docker],
-    a_killed_node_takes_its_containers_over_and_loses_no_line: [Kubectl, Docker],
-    a_container_that_will_not_end_is_killed_after_its_grace_and_one_that_forks_is_alone_with_it: [Kubectl, Docker],
-    a_policy_is_told_that_it_does_not_hold_on_a_bridge_where_the_hosts_network_is_left_alone: [Kubectl, Docker],
-    containers_run_beside_wasm_and_without_an_engine_wasm_runs_alone: [Kubectl, Docker],
-    a_container_is_probed_by_commands_and_over_its_network: [Kubectl, Docker],
+    a_killed_node_takes_its_containers_over_and_loses_no_line: [Docker],
+    a_container_that_will_not_end_is_killed_after_its_grace_and_one_that_forks_is_alone_with_it: [Docker],
+    a_policy_is_told_that_it_does_not_hold_on_a_bridge_where_the_hosts_network_is_left_alone: [Docker],
+    containers_run_beside_wasm_and_without_an_engine_wasm_runs_alone: [Docker],
+    a_container_is_probed_by_commands_and_over_its_network: [Docker],
 }
 
 pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -119,7 +123,7 @@ fn a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind() {
     let docker = Docker::new();
     let mut cluster = up(&docker, true);
     cluster.apply(WEB);
-    cluster.kubectl("rollout status deployment/web --timeout=60s");
+    cluster.until_ready("deployment/web");
     let pods = cluster.get(&format!("{PODS}?labelSelector=app%3Dweb"));
     let mut names: Vec<&str> =
         pods["items"].as_array().unwrap().iter().filter_map(|p| p["metadata"]["name"].as_str()).collect();
@@ -131,7 +135,7 @@ fn a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind() {
         answered.extend(names.iter().filter(|name| body.contains(**name)).map(|name| (*name).to_owned()));
         if names.iter().all(|name| answered.iter().any(|seen| seen == name)) { Ok(()) } else { Err(body) }
     });
-    assert!(cluster.kubectl(&format!("logs {}", names[0])).contains("serving"));
+    assert!(cluster.logs(names[0]).contains("serving"));
     let told = &pods["items"][0]["status"]["containerStatuses"][0];
     let id = told["containerID"].as_str().and_then(|id| id.strip_prefix("docker://")).unwrap();
     assert_eq!(docker.inspect(id, "{{.Id}}"), id, "it is the Engine's own");
@@ -147,7 +151,7 @@ fn a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind() {
     });
     assert_eq!(cluster.get(&format!("{PODS}/{}", names[1]))["status"]["containerStatuses"][0]["restartCount"], 0);
 
-    cluster.kubectl("scale deployment/web --replicas=1");
+    cluster.scale("deployment/web", 1);
     eventually("the containers of one pod are left", || match docker.containers("").len() {
         2 => Ok(()),
         other => Err(other),
@@ -211,7 +215,7 @@ fn containers_end_as_docker_says_and_that_is_told() {
         container(status)["state"]["waiting"]["reason"] == "CrashLoopBackOff"
             && container(status)["restartCount"].as_u64() >= Some(1)
     });
-    assert_eq!(cluster.kubectl("logs loop --previous"), "again\n");
+    assert_eq!(cluster.read("pod/loop/log?previous=true").text, "again\n");
     wait(&cluster, "absent", "has no image", |status| {
         container(status)["state"]["waiting"]["reason"] == "ErrImageNeverPull"
     });
@@ -234,9 +238,9 @@ fn a_containers_last_words_are_in_its_log_though_no_newline_ends_them() {
     for number in 0..PODS {
         // A client that follows from the start gets the same as one that asks after the end.
         wait(&cluster, &name(number), "has begun", |status| !phase(status, "Pending"));
-        let followed = cluster.kubectl(&format!("logs -f {}", name(number)));
+        let followed = cluster.logs(&format!("-f {}", name(number)));
         wait(&cluster, &name(number), "has succeeded", |status| phase(status, "Succeeded"));
-        let printed = cluster.kubectl(&format!("logs {}", name(number)));
+        let printed = cluster.logs(&name(number));
         assert_eq!(printed.replace('\r', ""), "first\nlast", "{}", name(number));
         assert_eq!(followed, printed, "{}", name(number));
     }
@@ -382,7 +386,7 @@ fn a_container_that_will_not_end_is_killed_after_its_grace_and_one_that_forks_is
     );
     for name in ["stubborn", "polite"] {
         logs(&cluster, name, |text| text.contains("up"));
-        cluster.kubectl(&format!("delete pod {name} --timeout=20s"));
+        cluster.delete(&format!("pod/{name}"));
     }
     assert_eq!(docker.containers("coracle.dev/container=main"), Vec::<String>::new());
     create(
@@ -392,7 +396,7 @@ fn a_container_that_will_not_end_is_killed_after_its_grace_and_one_that_forks_is
     logs(&cluster, "forks", |text| text.contains("can't fork"));
     create(&cluster, &pod("neighbour", "echo fine", &json!({"restartPolicy": "Never"}), &json!({})));
     wait(&cluster, "neighbour", "has succeeded", |status| phase(status, "Succeeded"));
-    cluster.kubectl("delete pod forks --timeout=60s");
+    cluster.delete("pod/forks");
 }
 
 const CLOSED: &str = "
@@ -463,6 +467,55 @@ fn a_container_is_probed_by_commands_and_over_its_network() {
         container(status)["restartCount"] == 1 && is_ready(status)
     });
     event(&cluster, "probed", "Liveness probe failed: no more");
-    let answered = cluster.run(&["get", "--raw", "/api/v1/namespaces/default/pods/probed:8080/proxy/nothing"]).fails();
-    assert!(answered.contains("not find") || answered.contains("404"), "{answered}");
+    assert_eq!(cluster.read("pod/probed:8080/proxy/nothing").code, 404);
+}
+
+fn a_long_line_of_a_log_keeps_its_characters_and_its_end() {
+    let docker = Docker::new();
+    let cluster = up(&docker, true);
+    let text = format!("{}\n{}\nend\n", "€".repeat(12_000), "x".repeat(16_384));
+    create(&cluster, &pod("long", &format!("printf '{text}'; sleep 1000"), &json!({}), &json!({})));
+    let log = logs(&cluster, "long", |log| log.ends_with("end\n"));
+    assert!(log == text, "the log differs: {:?}", log.replace(['€', 'x'], ""));
+}
+
+fn a_claim_gets_the_pods_group() {
+    let docker = Docker::new();
+    let cluster = up(&docker, false);
+    cluster.apply("apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {name: data}\nspec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}");
+    let run = |name: &str, security: Value| {
+        let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
+        let spec = json!({"restartPolicy": "Never", "securityContext": security, "volumes": [volume]});
+        let script = "cd /data; mkdir -p d; touch d/f; busybox stat -c '%g %a' d d/f; chmod 600 d/f";
+        create(&cluster, &pod(name, script, &spec, &json!({"volumeMounts": [{"name": "data", "mountPath": "/data"}]})));
+        wait(&cluster, name, "has ended", |status| phase(status, "Succeeded"));
+        logs(&cluster, name, |log| log.lines().count() == 2)
+    };
+    assert_eq!(run("plain", json!({})), "0 755\n0 644\n");
+    assert_eq!(run("grouped", json!({"fsGroup": 2000})), "2000 2775\n2000 660\n");
+    assert_eq!(
+        run("again", json!({"fsGroup": 2000, "fsGroupChangePolicy": "OnRootMismatch"})),
+        "2000 2775\n2000 600\n"
+    );
+}
+
+fn a_token_belongs_to_the_pods_only_user() {
+    let docker = Docker::new();
+    let cluster = up(&docker, true);
+    let script = "cd /var/run/secrets/kubernetes.io/serviceaccount; busybox stat -Lc '%u %a' token ca.crt; sleep 1000";
+    create(&cluster, &pod("user", script, &json!({"securityContext": {"runAsUser": 1000}}), &json!({})));
+    assert_eq!(logs(&cluster, "user", |log| log.lines().count() == 2), "1000 600\n0 644\n");
+}
+
+fn an_attached_client_ends_with_its_input_and_the_container_reads_on() {
+    let docker = Docker::new();
+    let cluster = up(&docker, true);
+    create(&cluster, &pod("cat", "exec cat", &json!({}), &json!({"stdin": true})));
+    wait(&cluster, "cat", "is ready", is_ready);
+    eventually("the answer comes before the end", || {
+        let answer = cluster.run_with(&["attach", "-i", "cat"], &[], Some("hello\n")).ok();
+        if answer.contains("hello") { Ok(()) } else { Err(answer) }
+    });
+    cluster.run_with(&["attach", "-i", "cat"], &[], Some("again\n")).ok();
+    logs(&cluster, "cat", |log| log.ends_with("hello\nagain\n"));
 }

@@ -2,13 +2,15 @@
 
 use serde_json::json;
 
-use crate::harness::{Browser, Embedded, Guest, eventually};
+use crate::harness::{Browser, Cluster, Embedded, Guest, Options, eventually};
 use crate::sessions::PROGRAM;
 use crate::tests;
 
 // Chromium aborts its requests whenever a network interface changes, and each container of another test adds one.
 tests! {
+    a_pod_shows_its_usage_and_returns_after_its_deletion: [Program("chromium"), Alone],
     a_user_signs_in_looks_around_changes_things_and_signs_out: [Kubectl, Program("chromium"), Alone],
+    the_pods_of_a_lost_member_do_not_count_as_ready: [Program("chromium"), Alone],
 }
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
@@ -98,6 +100,40 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     browser.open(link.trim());
     browser.sees("the link was used before");
     assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
+}
+
+fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
+    let cluster = Cluster::with(&Options { arguments: &["--node-grace", "8s"], ..Options::default() });
+    cluster.import("program:1", PROGRAM);
+    cluster.create_deployment("shop", "program:1");
+    let (link, mut browser) = (cluster.coracle(&["dashboard"]).ok(), Browser::start(cluster.directory()));
+    browser.open(link.trim());
+    browser.sees("1 pod ready");
+    let pod = || cluster.names("pods").join(" ");
+    let first = pod();
+    browser.run(&format!("location.hash = '#/pods/default/{first}'"));
+    browser.sees(" MiB");
+    browser.run("document.querySelector('.title .tools button').click()");
+    browser.sees("makes a new pod");
+    browser.types("\t\r");
+    cluster.until_gone(&format!("pod/{first}"));
+    cluster.until_ready("deployment/shop");
+    browser.sees(&pod());
+    assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
+}
+
+fn the_pods_of_a_lost_member_do_not_count_as_ready() {
+    let desk = Cluster::with(&Options { arguments: &["--name", "desk", "--node-grace", "10m"], ..Options::default() });
+    let mut laptop = desk.joined(&crate::harness::machines::token(&desk), &["--name", "laptop"]);
+    desk.import("program:1", PROGRAM);
+    desk.create_pod("far", "program:1", json!({"nodeName": "laptop"}));
+    let mut browser = Browser::start(desk.directory());
+    browser.open(desk.coracle(&["dashboard"]).ok().trim());
+    browser.sees("1 pod ready");
+    laptop.signal("KILL");
+    browser.sees("0 pods ready");
+    browser.types("j\r");
+    browser.sees("Node lost");
 }
 
 /// Each character arrives alone, so every sequence is split.

@@ -152,7 +152,7 @@ impl Suite {
     /// Serves a webhook that refuses everything, on the runtime.
     fn serve_webhook(&self, runtime: &tokio::runtime::Runtime) -> SocketAddr {
         let (certificate, key) = self.serving_certificate();
-        #[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
+        #[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
         let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let config = config.with_single_cert(vec![certificate.der().clone()], key.serialize_der().try_into().unwrap());

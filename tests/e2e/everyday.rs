@@ -2,11 +2,15 @@
 
 use std::process::Command;
 
+use serde_json::json;
+
 use crate::harness::{Cluster, Guest, eventually, finish, http_get, program};
 use crate::tests;
 
 tests! {
-    a_cluster_in_the_background_serves_a_file_and_explains_a_failure: [Kubectl],
+    why_status_and_logs_find_the_crash_of_a_deployment: [],
+    the_status_gives_no_address_for_the_port_of_another_program: [],
+    a_cluster_in_the_background_serves_a_file_and_explains_a_failure: [],
 }
 
 /// Stops the process in the background, also after a failed assertion.
@@ -40,16 +44,20 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
     user.import("broken:1", &Guest::new().print("no database\n").exit(2).wat());
     let pod = "---\n{apiVersion: v1, kind: Pod, metadata: {name: broken}, spec: {restartPolicy: Never,
         containers: [{name: c, image: 'broken:1'}]}}";
-    user.write("pod.yaml", pod);
-    user.kubectl("apply -f pod.yaml");
+    user.apply(pod);
     eventually("the cause is the first line", || {
         let why = coracle("why pod/broken").ok();
         if why.starts_with("Container c exits with code 2 after it prints: no database\n") { Ok(()) } else { Err(why) }
     });
     let status = coracle("status").ok();
-    for part in
-        ["leader", "2 of 3 well", "pod/broken: Container c exits with code 2.", address, " free", "server ends in 36"]
-    {
+    for part in [
+        "leader",
+        "2 of 3 well",
+        "pod/broken: Container c exits with code 2 after it prints: no database",
+        address,
+        " free",
+        "server ends in 36",
+    ] {
         assert!(status.contains(part), "{part}: {status}");
     }
 
@@ -59,4 +67,28 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
     bash.args(["-c", script]).arg(program(user.directory()).get_program()).env("KUBECONFIG", user.kubeconfig());
     assert_eq!(finish(bash).ok(), "deploy/web\n");
     assert_eq!(coracle("down").ok(), "Coracle has stopped on this machine.\n");
+}
+
+fn why_status_and_logs_find_the_crash_of_a_deployment() {
+    let cluster = Cluster::up();
+    cluster.import("broken:1", &Guest::new().print("no database\n").exit(1).wat());
+    cluster.create_deployment("hello", "broken:1");
+    eventually("each command shows the line", || {
+        let ran =
+            [&["why", "hello"][..], &["status"], &["logs", "deployment/hello"]].map(|words| cluster.coracle(words));
+        if ran.iter().all(|ran| ran.stdout.contains("no database")) { Ok(()) } else { Err(format!("{ran:?}")) }
+    });
+}
+
+fn the_status_gives_no_address_for_the_port_of_another_program() {
+    let cluster = Cluster::up();
+    let _other = std::net::TcpListener::bind((cluster.ip(), 30_123)).expect("the port is free");
+    for (service, port) in [("service/held", 30_123), ("service/free", 30_124)] {
+        cluster.create(service, json!({"spec": {"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}}));
+    }
+    let status = eventually("the free port is open", || {
+        let status = cluster.coracle(&["status"]).ok();
+        if status.contains(":30124") { Ok(status) } else { Err(status) }
+    });
+    assert!(status.contains("has not opened port 30123"), "{status}");
 }

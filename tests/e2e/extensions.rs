@@ -42,10 +42,10 @@ fn converts(cluster: &User, bundle: &str) {
         "metadata": {"name": "boats.example.com"},
         "spec": {"group": "example.com", "scope": "Cluster", "names": {"kind": "Boat", "plural": "boats"}, "versions": versions,
             "conversion": {"strategy": "Webhook", "webhook": {"conversionReviewVersions": ["v1"], "clientConfig": client}}}});
-    cluster.apply(&definition.to_string());
+    cluster.kubectl_apply(&definition.to_string());
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/boats.example.com";
     cluster.wait("the definition is established", path, |found| found["status"]["acceptedNames"]["kind"] == "Boat");
-    cluster.apply("apiVersion: example.com/v1\nkind: Boat\nmetadata: {name: ark}\n");
+    cluster.kubectl_apply("apiVersion: example.com/v1\nkind: Boat\nmetadata: {name: ark}\n");
     assert_eq!(cluster.kubectl("get boats.v2.example.com ark -o jsonpath={.via}"), "webhook");
 }
 
@@ -58,7 +58,7 @@ fn a_container_serves_a_webhook_and_an_aggregated_api_through_its_service() {
     let service = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": {"name": "v1.sea.example.com"},
         "spec": {"group": "sea.example.com", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 10,
             "caBundle": bundle, "service": {"namespace": "default", "name": "sea"}}});
-    cluster.apply(&service.to_string());
+    cluster.kubectl_apply(&service.to_string());
     let path = "/apis/apiregistration.k8s.io/v1/apiservices/v1.sea.example.com";
     cluster.wait("the API is available", path, |service| service["status"]["conditions"][0]["reason"] == "Passed");
     assert_eq!(
@@ -79,10 +79,10 @@ fn a_container_serves_a_webhook_and_an_aggregated_api_through_its_service() {
             "name": "sea.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"],
             "clientConfig": {"service": {"namespace": "default", "name": "sea", "path": "/admit"}},
             "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"]}]}]});
-    cluster.apply(&hook.to_string());
+    cluster.kubectl_apply(&hook.to_string());
     assert!(cluster.kubectl_fails("create secret generic fine").contains("certificate signed by unknown authority"));
     hook["webhooks"][0]["clientConfig"]["caBundle"] = bundle.into();
-    cluster.apply(&hook.to_string());
+    cluster.kubectl_apply(&hook.to_string());
     cluster.kubectl("create secret generic fine");
     let denied = cluster.kubectl_fails("create secret generic forbidden");
     assert!(denied.contains("Warning: seen") && denied.contains("\"sea.example.com\" denied the request"), "{denied}");
@@ -102,14 +102,14 @@ fn an_autoscaler_follows_an_external_metric(cluster: &User, mut service: Value) 
     service["metadata"]["name"] = NAME.into();
     service["spec"]["group"] = "external.metrics.k8s.io".into();
     service["spec"]["version"] = "v1beta1".into();
-    cluster.apply(&service.to_string());
+    cluster.kubectl_apply(&service.to_string());
     cluster.kubectl(&format!("wait apiservice/{NAME} --for=condition=Available"));
     cluster.kubectl("create deployment boats --image=127.0.0.1:9/absent:1");
     let metric = json!({"metric": {"name": "catch", "selector": {"matchLabels": {"sea": "north"}}}, "target": {"type": "AverageValue", "averageValue": 10}});
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "boats"});
     let spec =
         json!({"scaleTargetRef": target, "maxReplicas": 9, "metrics": [{"type": "External", "external": metric}]});
-    cluster.apply(&json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "boats"}, "spec": spec}).to_string());
+    cluster.kubectl_apply(&json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "boats"}, "spec": spec}).to_string());
     let path = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers/boats";
     cluster
         .wait("the autoscaler wants three replicas", path, |autoscaler| autoscaler["status"]["desiredReplicas"] == 3);

@@ -10,8 +10,8 @@ use crate::tests;
 tests! {
     what_is_planned_loses_no_request_of_wasm: [Kubectl, Members(3), Busy],
     what_is_planned_loses_no_request_of_containers: [Kubectl, Docker, Members(3), Busy],
-    a_machine_that_dies_takes_only_its_own_requests_of_wasm_with_it: [Kubectl, Members(3), Busy],
-    a_machine_that_dies_takes_only_its_own_requests_of_containers_with_it: [Kubectl, Docker, Members(3), Busy],
+    a_machine_that_dies_takes_only_its_own_requests_of_wasm_with_it: [Members(3), Busy],
+    a_machine_that_dies_takes_only_its_own_requests_of_containers_with_it: [Docker, Members(3), Busy],
 }
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
@@ -98,8 +98,8 @@ fn deploy(runs: &Runs, machines: &[Cluster; 3], asking: usize) {
             "envFrom": [{"configMapRef": {"name": "express-api-config"}}]}]}});
     let (service, asked) = (service("express-api", "express-api", PORTS[0]), service("asker", "asker", PORTS[1]));
     cluster.apply(&[CONFIG, &deployment, &service.to_string(), &asked.to_string(), &asker.to_string()].join("\n---\n"));
-    cluster.kubectl("rollout status deployment express-api-deployment --timeout=60s");
-    cluster.kubectl("wait pod/asker --for=condition=Ready --timeout=60s");
+    cluster.until_ready("deployment/express-api-deployment");
+    cluster.until_ready("pod/asker");
 }
 
 /// Clients of the node ports of the `asked` machines, and of slow requests. The first machine also calls the Service by its cluster name.

@@ -7,7 +7,7 @@ use crate::harness::{Embedded, eventually, finish, wasi3_service};
 use crate::tests;
 
 tests! {
-    grpcurl_calls_a_guest_through_a_node_port_a_service_and_the_ingress: [Kubectl, WasmTargets, Program("grpcurl")],
+    grpcurl_calls_a_guest_through_a_node_port_a_service_and_the_ingress: [WasmTargets, Program("grpcurl")],
 }
 
 const NODE_PORT: u16 = 30_051;
@@ -63,9 +63,9 @@ spec:
     http: {{paths: [{{path: /, pathType: Prefix, backend: {{service: {{name: by-address, port: {{number: 80}}}}}}}}]}}
 "
     ));
-    cluster.kubectl("wait --for=condition=Ready pod/echo --timeout=120s");
+    cluster.until_ready("pod/echo");
     // An endpoint that names no pod needs a connection, as a pod on another machine does.
-    let address = cluster.kubectl("get pod echo -o jsonpath={.status.podIP}");
+    let address = cluster.field("pod/echo", "/status/podIP");
     cluster.apply(&format!(
         "
 apiVersion: discovery.k8s.io/v1

@@ -11,10 +11,10 @@ use crate::harness::{
 use crate::tests;
 
 tests! {
-    guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp: [Kubectl, WasmTargets, Members(2)],
-    a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback: [Kubectl, WasmTargets],
-    a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials: [Kubectl, WasmTargets, Namespaces, Program("curl")],
-    the_api_tells_a_guest_without_a_token_nothing: [Kubectl, WasmTargets],
+    guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp: [WasmTargets, Members(2)],
+    a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback: [WasmTargets],
+    a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials: [WasmTargets, Namespaces, Program("curl")],
+    the_api_tells_a_guest_without_a_token_nothing: [WasmTargets],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -55,7 +55,7 @@ fn ask(cluster: &User, name: &str, node: &str, tasks: &[&[&str]]) -> Vec<String>
     cluster.wait(&format!("{name} has ended"), &format!("{PODS}/{name}"), |pod| {
         matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
     });
-    (0..tasks.len()).map(|index| cluster.kubectl(&format!("logs {name} -c c{index}"))).collect()
+    (0..tasks.len()).map(|index| cluster.logs(&format!("{name} -c c{index}"))).collect()
 }
 
 fn guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp() {
@@ -66,8 +66,8 @@ fn guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp() {
     }
     first.apply(SERVICE);
     first.apply(&pod("server", "second", "Always", &[&["serve", "0.0.0.0:7000"], &["udp-serve", "0.0.0.0:7001"]]));
-    first.kubectl("wait pod/server --for=condition=Ready --timeout=60s");
-    let address = first.kubectl("get pod server -o jsonpath={.status.podIP}");
+    first.until_ready("pod/server");
+    let address = first.field("pod/server", "/status/podIP");
     let (tcp, udp) = (format!("{address}:7000"), format!("{address}:7001"));
     let tasks: [&[&str]; 4] = [
         &["insist", "talk:70", "by name"],
@@ -76,7 +76,7 @@ fn guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp() {
         &["udp-insist", &udp, "by address"],
     ];
     let said = ask(&first, "client", "first", &tasks);
-    let own = first.kubectl("get pod client -o jsonpath={.status.podIP}");
+    let own = first.field("pod/client", "/status/podIP");
     for (said, how) in said.iter().zip(["by name", "by address", "by name", "by address"]) {
         assert!(said.contains(&format!("heard {how:?}")), "{said}");
         assert!(said.contains(&format!("from {own}")), "who is asked knows who asks: {said}");
@@ -119,7 +119,7 @@ fn a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback() {
     let cluster = Embedded::up();
     let page = format!("{}:31872", cluster.ip());
     cluster.apply(PAGE);
-    cluster.kubectl("wait pod/web --for=condition=Ready --timeout=60s");
+    cluster.until_ready("pod/web");
     eventually("the page is there", || http_get(&page, "/"));
     let own = TcpListener::bind("127.0.0.1:0").expect("there is a free port");
     own.set_nonblocking(true).expect("it can be set");
@@ -141,8 +141,7 @@ fn a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials() {
     let program = hosts.on(0, &crate::harness::program(cluster.directory()));
     cluster.run_program(program, &["up", "--listen", "0.0.0.0:6443"]);
     cluster.write("page.yaml", PAGE);
-    hosts.run_on(0, &cluster, &["kubectl", "apply", "-f", "page.yaml"]).ok();
-    hosts.run_on(0, &cluster, &["kubectl", "wait", "pod/web", "--for=condition=Ready", "--timeout=60s"]).ok();
+    hosts.run_on(0, &cluster, &["apply", "-f", "page.yaml", "--wait"]).ok();
     let curl = |url: &str| hosts.exec(0, &["curl", "-s", "--max-time", "20", url]).ok();
     assert_eq!(curl(&format!("http://{METADATA}/")), "outside\n", "the machine gets there");
     let fetched = |address: &str| {
@@ -163,7 +162,7 @@ fn a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials() {
 fn the_api_tells_a_guest_without_a_token_nothing() {
     let cluster = Embedded::with(|builder, _| builder.name("here"));
     import(&cluster);
-    cluster.kubectl("create secret generic hush --from-literal=key=hush-hush");
+    cluster.create("secret/hush", json!({"stringData": {"key": "hush-hush"}}));
     let request = "GET /api/v1/namespaces/default/secrets HTTP/1.1\r\nhost: kubernetes\r\nconnection: close\r\n\r\n";
     let said = ask(&cluster, "curious", "here", &[&["ask", "kubernetes.default:443", request]]);
     assert!(!said[0].contains("hush"), "{said:?}");

@@ -70,7 +70,7 @@ fn deploys(cluster: &User) {
         deployment.apps/express-api-deployment created
         service/express-api created
     "]]
-    .assert_eq(&cluster.apply(&format!("{CONFIG}\n---\n{DEPLOYMENT}\n---\n{SERVICE}")));
+    .assert_eq(&cluster.kubectl_apply(&format!("{CONFIG}\n---\n{DEPLOYMENT}\n---\n{SERVICE}")));
     let status = cluster.kubectl("rollout status deployment express-api-deployment --timeout=60s");
     assert!(status.ends_with("deployment \"express-api-deployment\" successfully rolled out\n"), "{status}");
 }
@@ -193,7 +193,7 @@ fn an_image_that_is_not_there_backs_off_and_its_import_heals(cluster: &User) {
 }
 
 fn a_wrong_password_loops_and_the_right_one_heals(cluster: &User) {
-    cluster.apply(&CONFIG.replace("correct-horse", "wrong-horse"));
+    cluster.kubectl_apply(&CONFIG.replace("correct-horse", "wrong-horse"));
     cluster.kubectl("rollout restart deployment express-api-deployment");
     let pod = waiting_pod(cluster, "CrashLoopBackOff");
     expect![[r"
@@ -234,7 +234,7 @@ fn a_wrong_password_loops_and_the_right_one_heals(cluster: &User) {
     log.assert_eq(&cluster.coracle(&["logs", &pod, "-c", "express-api-container", "--instance", "first"]).ok());
     // The second restart comes ten seconds after the first failed, and the next only after twenty more.
     cluster.wait("it was restarted again", &format!("{PODS}/{pod}"), |pod| restarts(pod) == 2 && is_waiting(pod));
-    cluster.apply(CONFIG);
+    cluster.kubectl_apply(CONFIG);
     cluster.kubectl("rollout restart deployment express-api-deployment");
     cluster.kubectl("rollout status deployment express-api-deployment --timeout=60s");
     expect![[r"

@@ -108,7 +108,7 @@ impl Walk<'_> {
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "express-api"}, "spec": {
             "type": "NodePort", "selector": {"app": "express-api"},
             "ports": [{"port": 80, "targetPort": 3000, "nodePort": NODE_PORT}]}});
-        self.cluster().apply(&format!("{CONFIG}\n---\n{deployment}\n---\n{service}"));
+        self.cluster().kubectl_apply(&format!("{CONFIG}\n---\n{deployment}\n---\n{service}"));
         self.rolled_out();
         let pods = self.four_ready("four copies run", |_| true);
         let nodes: BTreeSet<&str> = pods.iter().filter_map(|pod| pod["spec"]["nodeName"].as_str()).collect();
@@ -208,13 +208,13 @@ impl Walk<'_> {
     }
 
     fn a_wrong_password_loops_and_the_right_one_heals(&self) {
-        self.cluster().apply(&CONFIG.replace("correct-horse", "wrong-horse"));
+        self.cluster().kubectl_apply(&CONFIG.replace("correct-horse", "wrong-horse"));
         self.restart();
         let pod = self.waiting("CrashLoopBackOff");
         let printed = self.kubectl(&format!("logs {pod} --previous"));
         let why = "DatabaseConnectionError: db.example.internal: password authentication failed for user \"express\"";
         assert!(printed.contains(why), "{printed}");
-        self.cluster().apply(CONFIG);
+        self.cluster().kubectl_apply(CONFIG);
         self.restart();
         self.rolled_out();
         self.four_ready("four stable copies run", |pod| restarts(pod) == 0);

@@ -16,6 +16,7 @@ pub(crate) mod machines;
 pub(crate) mod mask;
 mod names;
 mod needs;
+mod objects;
 mod panics;
 mod python;
 mod redis;

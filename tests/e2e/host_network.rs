@@ -138,11 +138,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
         fetch(&host, url);
     }
     let refused = host(&["curl", "-s", "--max-time", "10", &format!("http://{service}:81/")]);
-    // 7, 52 and 56: not connected, no answer, reset; 28 would be silence.
-    assert!(
-        matches!(refused.code, Some(7 | 52 | 56)),
-        "a port that the service does not have ends at once: {refused:?}"
-    );
+    assert_eq!(refused.code, Some(7), "a port that the Service lacks refuses the connect: {refused:?}");
     resolver(hosts.name(0), "10.43.0.10");
     fetch(&host, "http://web/");
 
@@ -173,6 +169,8 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     first.signal("INT");
     let tables = hosts.exec(0, &["nft", "list", "tables"]).ok();
     assert!(tables.contains("inet mine") && !tables.contains("coracle"), "{tables}");
+    let rules = hosts.exec(0, &["iptables-nft", "-t", "mangle", "-S"]).ok();
+    assert!(!rules.contains("NFQUEUE"), "{rules}");
     let routes = hosts.exec(0, &["ip", "route", "show", "table", "main"]).ok();
     assert!(!routes.contains("dev lo"), "{routes}");
     let _ = fs::remove_dir_all(format!("/etc/netns/{}", hosts.name(0)));

@@ -2,21 +2,29 @@
 
 use std::process::Stdio;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::harness::http::Answer;
 use crate::harness::{Cluster, Hosts, eventually};
+use crate::surroundings::with_clock;
 use crate::tests;
 
 tests! {
-    machines_that_are_carried_to_another_network_find_each_other: [Kubectl, Namespaces, Members(3)],
+    machines_that_are_carried_to_another_network_find_each_other: [Namespaces, Members(3)],
     whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled: [Kubectl, Namespaces, Program("curl"), Program("ss"), Members(3)],
-    a_machine_whose_cable_is_pulled_decides_nothing_and_follows_when_it_is_back: [Kubectl, Namespaces, Members(3)],
-    a_machine_that_hears_nothing_from_the_leader_does_not_disturb_the_others: [Kubectl, Namespaces, Members(3)],
-    a_machine_that_gets_another_address_is_found_again: [Kubectl, Namespaces, Members(3)],
-    machines_that_find_nobody_are_told_where_one_of_the_others_is: [Kubectl, Namespaces, Members(3)],
+    a_machine_whose_cable_is_pulled_decides_nothing_and_follows_when_it_is_back: [Namespaces, Members(3)],
+    a_machine_that_hears_nothing_from_the_leader_does_not_disturb_the_others: [Namespaces, Members(3)],
+    a_machine_that_gets_another_address_is_found_again: [Namespaces, Members(3)],
+    machines_that_find_nobody_are_told_where_one_of_the_others_is: [Namespaces, Members(3)],
     a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing: [Kubectl, Namespaces, Members(3)],
-    a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing: [Kubectl, Namespaces, Members(3)],
-    pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again: [Kubectl, Namespaces, Members(3)],
+    workers_behind_firewalls_reach_each_other_and_start_alone: [Namespaces, Program("nft"), Program("curl"), Members(3)],
+    machines_behind_nat_and_a_firewall_are_full_members: [Namespaces, Program("nft"), Program("curl"), Members(3)],
+    a_machine_joins_at_a_forwarded_port_and_remembers_it: [Namespaces, Program("nft"), Members(2)],
+    a_machine_that_starts_alone_runs_its_pods_until_it_hears_of_their_deletion: [Namespaces, Program("curl"), Members(3)],
+    a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it: [Namespaces, Program("faketime"), Members(3)],
+    a_machine_that_lost_its_data_joins_again_and_takes_its_old_vote: [Namespaces, Members(3)],
+    a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing: [Namespaces, Members(3)],
+    pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again: [Namespaces, Members(3)],
 }
 
 /// Nodes count as gone within seconds here.
@@ -34,31 +42,63 @@ struct Machines {
 impl Machines {
     /// All of them voters.
     fn up() -> Self {
-        let hosts = Hosts::new(3);
-        let mut machines = Self { members: Vec::new(), hosts };
+        Self::up_on(Hosts::new(3))
+    }
+
+    fn up_on(hosts: Hosts) -> Self {
+        let (mut machines, invitation) = Self::found(hosts);
+        machines.join(&invitation);
+        machines.join(&invitation);
+        machines.until_three_vote();
+        machines
+    }
+
+    fn until_three_vote(&self) {
+        eventually("all three vote", || {
+            let table = self.table(0);
+            let voting = table.iter().filter(|row| matches!(row[2].as_str(), "leader" | "follower")).count();
+            if voting == 3 { Ok(()) } else { Err(table) }
+        });
+    }
+
+    /// The first machine, and the command that it prints for the others.
+    fn found(hosts: Hosts) -> (Self, String) {
         let mut first = Cluster::elsewhere();
-        let program = machines.hosts.on(0, &crate::harness::program(first.directory()));
+        let program = hosts.on(0, &crate::harness::program(first.directory()));
         first.run_program(program, &[&["up", "--listen", "0.0.0.0:6443", "--name", "host-0"][..], &IMPATIENT].concat());
         let output = first.output();
         let invitation = output.lines().find(|line| line.trim().starts_with("coracle join"));
         let invitation = invitation.unwrap_or_else(|| panic!("it says how to join: {output}")).trim().to_owned();
-        machines.members.push(first);
-        for host in 1..3 {
-            let mut member = Cluster::elsewhere();
-            let program = machines.hosts.on(host, &crate::harness::program(member.directory()));
-            let name = format!("host-{host}");
-            // Use the printed command, as a person would.
-            let mut arguments: Vec<&str> = invitation.split_whitespace().skip(1).collect();
-            arguments.extend(["--name", &name]);
-            member.run_program(program, &arguments);
-            machines.members.push(member);
-        }
-        eventually("all three vote", || {
-            let table = machines.table(0);
-            let voting = table.iter().filter(|row| matches!(row[2].as_str(), "leader" | "follower")).count();
-            if voting == 3 { Ok(()) } else { Err(table) }
-        });
-        machines
+        (Self { hosts, members: vec![first] }, invitation)
+    }
+
+    /// Runs the printed command on the next host, as a person would.
+    fn join(&mut self, invitation: &str) {
+        let (host, mut member) = (self.members.len(), Cluster::elsewhere());
+        let program = self.hosts.on(host, &crate::harness::program(member.directory()));
+        let name = format!("host-{host}");
+        let arguments: Vec<&str> = invitation.split_whitespace().skip(1).chain(["--name", &name]).collect();
+        member.run_program(program, &arguments);
+        self.members.push(member);
+    }
+
+    /// Stops a member, and begins its next start.
+    fn restart(&mut self, host: usize) {
+        self.members[host].signal("INT");
+        let program = self.hosts.on(host, &crate::harness::program(self.members[host].directory()));
+        self.members[host].begin(program, &["up"]);
+    }
+
+    /// Runs the example's Deployment and Service, and returns the name of a pod on each host.
+    fn deploy(&self) -> [String; 3] {
+        // Until then the pods of a silent machine are endpoints.
+        self.hosts.run_on(0, &self.members[0], &["settings", "--node-grace", "5m"]).ok();
+        self.on(0, |member| member.apply(&[CONFIG_MAP, DEPLOYMENT, SERVICE].join("\n---\n")));
+        self.on(0, |member| member.until_ready("deployments"));
+        [0, 1, 2].map(|host| {
+            let pods = self.json(0, &format!("pods?fieldSelector=spec.nodeName=host-{host}"));
+            pods["items"][0]["metadata"]["name"].as_str().expect("every machine runs pods").to_owned()
+        })
     }
 
     /// `coracle members` as a host sees them.
@@ -75,32 +115,34 @@ impl Machines {
         })
     }
 
-    /// The output of kubectl on a host, of that host's own API server.
-    #[track_caller]
-    fn kubectl(&self, host: usize, arguments: &str) -> String {
-        let command: Vec<&str> = ["kubectl"].into_iter().chain(arguments.split_whitespace()).collect();
-        self.hosts.run_on(host, &self.members[host], &command).ok()
+    /// Runs a step of the user who sits at a host.
+    fn on<T>(&self, host: usize, step: impl FnOnce(&Cluster) -> T) -> T {
+        self.hosts.inside(host, || step(&self.members[host]))
+    }
+
+    fn try_write(&self, host: usize, name: &str) -> Answer {
+        self.on(host, |member| member.request("POST", "configmaps?timeout=5s", &json!({"metadata": {"name": name}})))
     }
 
     /// Writes through a host until it is answered.
     fn write_through(&self, host: usize, name: &str) {
         eventually("a write is answered", || {
-            let ran = self.hosts.run_on(
-                host,
-                &self.members[host],
-                &["kubectl", "create", "configmap", name, "--from-literal=a=b", "--request-timeout=5s"],
-            );
-            if ran.code == Some(0) || ran.stderr.contains("already exists") { Ok(()) } else { Err(ran) }
+            let answer = self.try_write(host, name);
+            if matches!(answer.code, 201 | 409) { Ok(()) } else { Err(answer) }
         });
     }
 
     fn has(&self, host: usize, config_map: &str) -> bool {
-        self.kubectl(host, "get configmaps -o name").contains(&format!("configmap/{config_map}\n"))
+        coracle_api::json::items(&self.json(host, "configmaps"), "items")
+            .iter()
+            .any(|map| map["metadata"]["name"] == config_map)
     }
 
-    fn json(&self, host: usize, arguments: &str) -> Value {
-        let text = self.kubectl(host, &format!("{arguments} -o json"));
-        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
+    fn json(&self, host: usize, what: &str) -> Value {
+        eventually("the member has a majority and answers", || {
+            let answer = self.on(host, |member| member.read(what));
+            if answer.code == 200 { Ok(answer.json()) } else { Err(answer) }
+        })
     }
 }
 
@@ -111,16 +153,11 @@ fn a_machine_whose_cable_is_pulled_decides_nothing_and_follows_when_it_is_back()
     machines.hosts.plug(lost, false);
     machines.write_through(one, "meanwhile");
     assert!(machines.has(other, "meanwhile"));
-    let refused = machines.hosts.run_on(
-        lost,
-        &machines.members[lost],
-        &["kubectl", "create", "configmap", "alone", "--from-literal=a=b", "--request-timeout=15s"],
-    );
-    refused.fails();
+    assert!(machines.try_write(lost, "alone").code >= 500);
     machines.hosts.plug(lost, true);
     eventually("it has heard of what it missed", || {
-        let ran = machines.hosts.run_on(lost, &machines.members[lost], &["kubectl", "get", "configmap", "meanwhile"]);
-        if ran.code == Some(0) { Ok(()) } else { Err(ran) }
+        let answer = machines.on(lost, |member| member.read("configmap/meanwhile"));
+        if answer.code == 200 { Ok(()) } else { Err(answer) }
     });
     for host in 0..3 {
         assert!(!machines.has(host, "alone"), "what nobody acknowledged and no majority had is nowhere");
@@ -155,10 +192,13 @@ fn a_machine_that_gets_another_address_is_found_again() {
     assert!(machines.has(asked, "from-elsewhere"));
     let chosen = machines.hosts.run(&machines.members[asked], &["kubeconfig", "--server", &format!("host-{moved}")]);
     assert!(chosen.ok().contains("https://10.77.0.77:6443"));
-    let nodes = machines.hosts.run(&machines.members[asked], &["kubectl", "get", "nodes", "-o", "name"]);
-    assert_eq!(nodes.ok().lines().count(), 3, "the certificate has the new address");
+    assert_eq!(
+        machines.json(asked, "nodes")["items"].as_array().map(Vec::len),
+        Some(3),
+        "the certificate has the new address"
+    );
     eventually("its node says so, too", || {
-        let node = machines.json(asked, &format!("get node host-{moved}"));
+        let node = machines.json(asked, &format!("node/host-{moved}"));
         if node["status"]["addresses"][0]["address"] == "10.77.0.77" { Ok(()) } else { Err(node["status"].clone()) }
     });
 }
@@ -234,8 +274,8 @@ fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
 
 fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() {
     let mut machines = Machines::up();
-    let here = r#"--overrides={"spec":{"nodeName":"host-2"}}"#;
-    machines.kubectl(2, &format!("run here --image=coracle.dev/examples/web:v1 --restart=Never {here}"));
+    let here = json!({"nodeName": "host-2", "restartPolicy": "Never"});
+    machines.on(2, |member| member.create_pod("here", "coracle.dev/examples/web:v1", here));
     let has_log = |machines: &Machines| {
         eventually("the log of a pod of this machine is shown", || {
             let ran = machines.hosts.run_on(2, &machines.members[2], &["logs", "here"]);
@@ -266,9 +306,7 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
     has_log(&machines);
     assert!(run(&machines, &["token", "create"]).fails().contains("host-0, host-1 do not answer"));
     // A start in this state goes on to wait for the others, and answers all the same.
-    machines.members[2].signal("INT");
-    let program = machines.hosts.on(2, &crate::harness::program(machines.members[2].directory()));
-    machines.members[2].begin(program, &["up"]);
+    machines.restart(2);
     eventually("it says whom it waits for", || {
         let output = machines.members[2].output();
         if output.contains("host-0 (10.77.0.1:6443), host-1 (10.77.0.2:6443)") { Ok(()) } else { Err(output) }
@@ -298,16 +336,15 @@ fn a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing() {
 fn pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again() {
     let machines = Machines::up();
     let manifest = format!("{CONFIG_MAP}\n---\n{DEPLOYMENT}");
-    machines.members[0].write("web.yaml", &manifest);
-    machines.kubectl(0, "apply -f web.yaml");
+    machines.on(0, |member| member.apply(&manifest));
     let ready = |asked: usize| {
-        let deployment = machines.json(asked, "get deployment express-api-deployment");
+        let deployment = machines.json(asked, "deployment/express-api-deployment");
         deployment["status"]["readyReplicas"] == 4 && deployment["status"]["replicas"] == 4
     };
-    eventually("four pods are ready", || if ready(0) { Ok(()) } else { Err(machines.json(0, "get pods")) });
+    eventually("four pods are ready", || if ready(0) { Ok(()) } else { Err(machines.json(0, "pods")) });
     let lost = 2;
     let on_lost = |asked: usize| -> Vec<Value> {
-        let pods = machines.json(asked, "get pods");
+        let pods = machines.json(asked, "pods");
         let pods = pods["items"].as_array().cloned().unwrap_or_default();
         pods.into_iter().filter(|pod| pod["spec"]["nodeName"] == format!("host-{lost}")).collect()
     };
@@ -315,36 +352,28 @@ fn pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_rea
     assert!(!before.is_empty(), "every machine runs pods");
     machines.hosts.plug(lost, false);
     eventually("what it ran is replaced", || {
-        let deployment = machines.json(0, "get deployment express-api-deployment");
+        let deployment = machines.json(0, "deployment/express-api-deployment");
         let leaving = on_lost(0).iter().all(|pod| !pod["metadata"]["deletionTimestamp"].is_null());
         if leaving && deployment["status"]["readyReplicas"] == 4 { Ok(()) } else { Err(deployment) }
     });
-    let taints = machines.json(0, "get node host-2")["spec"]["taints"].clone();
+    let taints = machines.json(0, "node/host-2")["spec"]["taints"].clone();
     let keys: Vec<&str> = taints.as_array().into_iter().flatten().filter_map(|taint| taint["key"].as_str()).collect();
     assert!(keys.contains(&"node.kubernetes.io/unreachable"), "{taints}");
     machines.hosts.plug(lost, true);
     let at_once = eventually("the machine's node is ready again", || {
-        let node = machines.json(0, "get node host-2");
+        let node = machines.json(0, "node/host-2");
         let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
         let ready = conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
         if ready { Ok(on_lost(0)) } else { Err(conditions) }
     });
     let stayed: Vec<&Value> = at_once.iter().filter(|pod| before.contains(&pod["metadata"]["uid"])).collect();
     assert!(stayed.is_empty(), "what no longer belongs to it was gone before it was ready: {stayed:?}");
-    eventually("four pods are ready", || if ready(0) { Ok(()) } else { Err(machines.json(0, "get pods")) });
+    eventually("four pods are ready", || if ready(0) { Ok(()) } else { Err(machines.json(0, "pods")) });
 }
 
 fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
     let machines = Machines::up();
-    machines.members[0].write("web.yaml", &[CONFIG_MAP, DEPLOYMENT, SERVICE].join("\n---\n"));
-    machines.kubectl(0, "apply -f web.yaml");
-    machines.kubectl(0, "rollout status deployment express-api-deployment --timeout=60s");
-    // Until then its pods are endpoints.
-    machines.hosts.run_on(0, &machines.members[0], &["settings", "--node-grace", "5m"]).ok();
-    let pods = machines.json(0, "get pods");
-    let pods = pods["items"].as_array().expect("a list has items");
-    let there = pods.iter().find(|pod| pod["spec"]["nodeName"] == "host-2").expect("every machine runs pods");
-    let name = there["metadata"]["name"].as_str().expect("a pod has a name");
+    let [_, _, name] = machines.deploy();
     let path = format!("/api/v1/namespaces/default/pods/{name}:3000/proxy/wait/600000");
     let waiting = machines.members[0].kubectl_command(&["get", "--raw", &path]);
     let mut waiting = machines.hosts.on(0, &waiting);
@@ -354,6 +383,8 @@ fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
         if sockets.lines().count() > 2 { Ok(()) } else { Err(sockets) }
     });
     machines.hosts.plug(2, false);
+    let why = machines.hosts.run_on(0, &machines.members[0], &["why", "deployment/express-api-deployment"]).stdout;
+    assert!(why.contains("Node host-2 is lost") && !why.contains("4 available"), "{why}");
     let ask = || {
         let curl = ["curl", "-s", "--max-time", "10", "-o", "/dev/null", "-w", "%{http_code} %{time_total}"];
         let asked = machines.hosts.exec(0, &[&curl[..], &["http://127.0.0.1:30080/"]].concat()).ok();
@@ -369,4 +400,135 @@ fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
         Ok(Some(ended)) if !ended.success() => Ok(()),
         other => Err(other),
     });
+}
+
+fn machines_behind_nat_and_a_firewall_are_full_members() {
+    let hosts = Hosts::new(3);
+    hosts.put_behind_nat(1, None);
+    hosts.close_firewall(2);
+    let mut machines = Machines::up_on(hosts);
+    let pods = machines.deploy();
+    for (host, pod) in (0..3).flat_map(|host| pods.iter().map(move |pod| (host, pod))) {
+        eventually("each member shows the log of each pod", || {
+            let ran = machines.hosts.run_on(host, &machines.members[host], &["logs", pod]);
+            if ran.stdout.contains("express-api v1 is starting") { Ok(()) } else { Err(ran) }
+        });
+        machines.on(host, |member| member.read(&format!("pod/{pod}:3000/proxy/"))).ok();
+        machines.hosts.exec(host, &["curl", "-sf", "--max-time", "20", "http://127.0.0.1:30080/"]).ok();
+    }
+    machines.members[0].signal("INT");
+    eventually("the status names the address that has no path", || {
+        let ran = machines.hosts.run_on(1, &machines.members[1], &["status"]);
+        if ran.stdout.contains("host-1 cannot reach host-2 at ")
+            && ran.stdout.contains("10.77.0.3:6443 (no answer in time)")
+        {
+            Ok(())
+        } else {
+            Err(ran)
+        }
+    });
+    machines.hosts.exec(2, &["nft", "flush ruleset"]).ok();
+    machines.write_through(2, "one-of-two-dials");
+    assert!(machines.has(1, "one-of-two-dials"));
+}
+
+fn workers_behind_firewalls_reach_each_other_and_start_alone() {
+    let hosts = Hosts::new(3);
+    hosts.put_behind_nat(1, None);
+    hosts.close_firewall(2);
+    let (mut machines, invitation) = Machines::found(hosts);
+    for _ in 0..2 {
+        machines.join(&format!("{invitation} --worker"));
+    }
+    machines.on(0, |member| member.until_ready("nodes"));
+    let until_served = |machines: &Machines, host, pod: &str| {
+        eventually("the node port leads to the pod", || {
+            let ran = machines.hosts.exec(host, &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"]);
+            if ran.stdout.contains(pod) { Ok(()) } else { Err(ran) }
+        });
+    };
+    let pods = machines.deploy();
+    for pod in &pods {
+        (0..3).for_each(|host| until_served(&machines, host, pod));
+        assert!(machines.on(0, |member| member.logs(pod)).contains("express-api v1 is starting"));
+    }
+    machines.hosts.plug(2, false);
+    machines.restart(2);
+    until_served(&machines, 2, &pods[2]);
+    machines.hosts.plug(2, true);
+    machines.members[2].until_up();
+    until_served(&machines, 2, &pods[1]);
+}
+
+fn a_machine_joins_at_a_forwarded_port_and_remembers_it() {
+    let hosts = Hosts::new(2);
+    hosts.put_behind_nat(0, Some(7443));
+    hosts.close_firewall(1);
+    hosts.exec(1, &["ip", "route", "add", "default", "via", Hosts::HUB]).ok();
+    let (mut machines, invitation) = Machines::found(hosts);
+    let command: Vec<&str> = invitation.split_whitespace().skip(1).collect();
+    let refused = machines.hosts.run_on(1, &Cluster::elsewhere(), &[&command[..], &["--data-dir", "data"]].concat());
+    assert!(refused.fails().contains("cannot reach the cluster at 192.168.0.2:6443 from 10.77.0.2: no answer in time"));
+    let forwarded = format!("{}:7443", Hosts::HUB);
+    machines.join(&invitation.replace("192.168.0.2:6443", &forwarded));
+    eventually("the member keeps the address", || {
+        let file = std::fs::read_to_string(machines.members[1].data_dir().join("member.json")).unwrap_or_default();
+        if file.contains(&forwarded) { Ok(()) } else { Err(file) }
+    });
+    machines.restart(1);
+    machines.members[1].until_up();
+    machines.write_through(1, "after-the-restart");
+}
+
+fn a_machine_that_starts_alone_runs_its_pods_until_it_hears_of_their_deletion() {
+    let mut machines = Machines::up();
+    let [_, _, pod] = machines.deploy();
+    // A member writes the commit index with the next entry.
+    for name in ["first", "second"] {
+        machines.write_through(2, name);
+    }
+    machines.hosts.plug(2, false);
+    machines.restart(2);
+    let is_served = |machines: &Machines, wanted| {
+        let ran = machines.hosts.exec(2, &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"]);
+        if (ran.code == Some(0)) == wanted { Ok(()) } else { Err(ran) }
+    };
+    eventually("its own pod answers at the node port", || is_served(&machines, true));
+    machines.write_through(0, "the-others-go-on");
+    machines.on(0, |member| member.delete("deployments"));
+    machines.hosts.plug(2, true);
+    machines.members[2].until_up();
+    machines.on(0, |member| member.until_gone(&format!("pod/{pod}")));
+    eventually("the pod has stopped", || is_served(&machines, false));
+}
+
+fn a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it() {
+    let mut machines = Machines::up();
+    for (offset, words) in [("-2h", "behind"), ("+3d", "ahead of")] {
+        machines.members[2].signal("INT");
+        let program = with_clock(&machines.members[2], offset);
+        machines.members[2].run_program(machines.hosts.on(2, &program), &["up"]);
+        machines.write_through(2, &offset[1..]);
+        eventually("the status names the clock", || {
+            let status = machines.hosts.run_on(0, &machines.members[0], &["status"]).stdout;
+            if status.contains("The clock of host-2 is") && status.contains(words) { Ok(()) } else { Err(status) }
+        });
+    }
+}
+
+fn a_machine_that_lost_its_data_joins_again_and_takes_its_old_vote() {
+    let mut machines = Machines::up();
+    machines.members.pop().expect("there are three").signal("KILL");
+    machines.write_through(0, "two-are-left");
+    let token = machines.hosts.run_on(0, &machines.members[0], &["token", "create"]).ok();
+    let token = token.split_whitespace().find(|word| word.contains("::")).expect("it prints the token");
+    machines.join(&format!("coracle join 10.77.0.1:6443 --token {token}"));
+    eventually("the status offers to replace the old member", || {
+        let status = machines.hosts.run_on(2, &machines.members[2], &["status"]).stdout;
+        if status.contains("coracle members remove 3") { Ok(()) } else { Err(status) }
+    });
+    machines.hosts.run_on(2, &machines.members[2], &["members", "remove", "3"]).ok();
+    machines.until_three_vote();
+    machines.hosts.plug(0, false);
+    machines.write_through(2, "one-more-may-go");
 }

@@ -7,11 +7,11 @@ use crate::harness::{Embedded, Redis, User, eventually, test_guest, unique};
 use crate::tests;
 
 tests! {
-    the_replicated_store_passes_the_suite: [Kubectl, WasmTargets],
-    a_redis_server_passes_the_suite_and_holds_more: [Kubectl, WasmTargets, Program("redis-server")],
-    a_server_that_is_down_gives_an_error_and_an_event_until_it_is_back: [Kubectl, WasmTargets, Program("redis-server")],
-    a_secret_leads_only_where_its_pod_may_go: [Kubectl, WasmTargets, Program("redis-server")],
-    deployments_under_the_default_account_share_keys_only_by_choice: [Kubectl, WasmTargets],
+    the_replicated_store_passes_the_suite: [WasmTargets],
+    a_redis_server_passes_the_suite_and_holds_more: [WasmTargets, Program("redis-server")],
+    a_server_that_is_down_gives_an_error_and_an_event_until_it_is_back: [WasmTargets, Program("redis-server")],
+    a_secret_leads_only_where_its_pod_may_go: [WasmTargets, Program("redis-server")],
+    deployments_under_the_default_account_share_keys_only_by_choice: [WasmTargets],
     a_user_lists_reads_writes_and_clears_keys_as_roles_allow: [Kubectl],
 }
 
@@ -152,7 +152,7 @@ fn a_secret_leads_only_where_its_pod_may_go() {
         ("wrong", "redis://:hush@redis", "WRONGPASS"),
         ("silent", "redis://redis", "Authentication required"),
     ] {
-        cluster.kubectl(&format!("create secret generic {name} --from-literal=url={url}"));
+        cluster.create(&format!("secret/{name}"), json!({"stringData": {"url": url}}));
         refusal(json!({SERVER: name}), cause);
     }
     let allowing = |hosts: &str| json!({SERVER: "plain", "coracle.dev/allowed-hosts": hosts});
@@ -160,7 +160,8 @@ fn a_secret_leads_only_where_its_pod_may_go() {
     assert_eq!(call(&cluster, &allowing("redis:6379"), "stock keys"), "keys Ok([])\n");
     cluster.apply("{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed}, spec: {podSelector: {}, policyTypes: [Egress]}}");
     refusal(json!({SERVER: "plain"}), "connection refused");
-    assert!(cluster.kubectl_fails(&format!("annotate pod redis {SERVER}=plain")).contains("may not be added"));
+    let patch = json!({"metadata": {"annotations": {SERVER: "plain"}}});
+    assert!(cluster.request("PATCH", "pod/redis", &patch).status().contains("may not be added"));
 }
 
 fn deployments_under_the_default_account_share_keys_only_by_choice() {

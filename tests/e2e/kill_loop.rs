@@ -12,7 +12,7 @@ use crate::harness::{Cluster, Http, Token, User, eventually};
 use crate::tests;
 
 tests! {
-    a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod: [Kubectl],
+    a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod: [],
 }
 
 /// How often the process is killed.

@@ -9,9 +9,9 @@ use crate::harness::{Cluster, User, python_component};
 use crate::tests;
 
 tests! {
-    a_program_in_go_starts_in_a_writable_root: [Kubectl, Program("go")],
-    a_program_in_c_is_a_pod: [Kubectl, Python("ziglang")],
-    a_program_in_python_is_a_pod: [Kubectl, Python("componentize_py")],
+    a_program_in_go_starts_in_a_writable_root: [Program("go")],
+    a_program_in_c_is_a_pod: [Python("ziglang")],
+    a_program_in_python_is_a_pod: [Python("componentize_py")],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -96,7 +96,7 @@ fn a_program_in_c_is_a_pod() {
     build(cluster.directory(), &["-m", "ziglang", "cc", "-target", "wasm32-wasi", "-Os", "-o", "c.wasm", "c.c"]);
     let pod = run(&cluster, "c", "Failed");
     assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 4);
-    assert_eq!(cluster.kubectl("logs c"), "C says hello to you\n");
+    assert_eq!(cluster.logs("c"), "C says hello to you\n");
 }
 
 fn a_program_in_python_is_a_pod() {
@@ -111,7 +111,7 @@ fn a_program_in_python_is_a_pod() {
     let inputs = format!("{arguments:?}{PYTHON}");
     python_component("job", &inputs, &cluster.path("python.wasm"), || build(cluster.directory(), &arguments));
     run(&cluster, "python", "Succeeded");
-    assert_eq!(cluster.kubectl("logs python"), "Python says hello to you\ngood morning\n");
+    assert_eq!(cluster.logs("python"), "Python says hello to you\ngood morning\n");
 }
 
 fn a_program_in_go_starts_in_a_writable_root() {
@@ -119,5 +119,5 @@ fn a_program_in_go_starts_in_a_writable_root() {
     let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/guests/hello/build"));
     assert!(script.arg("go-job").arg(cluster.path("go.wasm")).status().expect("the script runs").success());
     run(&cluster, "go", "Succeeded");
-    assert_eq!(cluster.kubectl("logs go"), "starting in /\n");
+    assert_eq!(cluster.logs("go"), "starting in /\n");
 }

@@ -1,4 +1,4 @@
-//! The programs of `docs/guests`, built by their own toolchains and run as pods.
+//! The programs of `docs/reference/guests`, built by their own toolchains and run as pods.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,12 +9,12 @@ use crate::harness::{Cluster, Embedded, User, eventually, python_component, rust
 use crate::tests;
 
 tests! {
-    a_program_in_python_says_that_it_compiles_and_is_served: [Kubectl, Python("componentize_py")],
-    a_program_in_c_is_served: [Kubectl, Python("ziglang")],
-    a_program_in_zig_is_served: [Kubectl, Python("ziglang")],
-    programs_in_rust_are_served: [Kubectl, WasmTargets],
+    a_program_in_python_says_that_it_compiles_and_is_served: [Python("componentize_py")],
+    a_program_in_c_is_served: [Python("ziglang")],
+    a_program_in_zig_is_served: [Python("ziglang")],
+    programs_in_rust_are_served: [WasmTargets],
     the_built_in_module_is_a_build_of_its_source: [WasmTargets, PinnedRust],
-    a_program_in_go_is_served: [Kubectl, Program("go")],
+    a_program_in_go_is_served: [Program("go")],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -35,7 +35,7 @@ fn the_built_in_module_is_a_build_of_its_source() {
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args(command).arg("--locked").current_dir(format!("{TOP}/examples/guests"));
         cargo.env("CARGO_TARGET_DIR", TARGET).env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
-        let output = cargo.output().expect("cargo runs");
+        let output = cargo.env_remove("CARGO_INCREMENTAL").output().expect("cargo runs");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     };
@@ -61,7 +61,7 @@ fn the_built_in_module_is_a_build_of_its_source() {
 /// Checks that a page shows an example's source, builds the example, and creates its pod.
 fn launch(cluster: &User, page: &str, source: &str) {
     let read = |path: String| std::fs::read_to_string(path).expect("the file is in the repository");
-    let shown = read(format!("{TOP}/docs/guests/{page}.md"));
+    let shown = read(format!("{TOP}/docs/reference/guests/{page}.md"));
     assert!(shown.contains(&read(format!("{TOP}/examples/guests/hello/{source}"))), "{page}.md differs from {source}");
     let (name, _) = source.split_once('/').expect("an example has a folder");
     let file = cluster.path("hello.wasm");
@@ -121,9 +121,9 @@ fn a_program_in_python_says_that_it_compiles_and_is_served() {
     launch(&cluster, "python", "python/app.py");
     let waits = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "Compiling";
     cluster.wait("the pod says why it waits", &format!("{PODS}/python"), waits);
-    let why = cluster.kubectl("get --raw /coracle/v1/why?kind=pod&name=python");
+    let why = cluster.read("/coracle/v1/why?kind=pod&name=python").ok().text;
     assert!(!why.contains("The cause is unknown"), "{why}");
     check_served(&cluster, "python", "Python");
-    let events = cluster.kubectl("get events --field-selector reason=Compiling -o jsonpath={.items[*].message}");
+    let events = cluster.events("reason=Compiling");
     assert!(events.starts_with("Compiling image \"test/python:v1\" ("), "{events}");
 }

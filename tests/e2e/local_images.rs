@@ -7,8 +7,8 @@ use crate::harness::{Cluster, Docker, Options, unique};
 use crate::tests;
 
 tests! {
-    an_image_that_was_built_on_the_node_runs_by_its_name_alone: [Kubectl, Docker],
-    what_docker_saved_is_an_image_once_it_is_imported: [Kubectl, Docker],
+    an_image_that_was_built_on_the_node_runs_by_its_name_alone: [Docker],
+    what_docker_saved_is_an_image_once_it_is_imported: [Docker],
 }
 
 #[track_caller]

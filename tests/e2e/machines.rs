@@ -13,14 +13,16 @@ use crate::kill_loop::{CONFIG_MAPS, EXAMPLE, StopOnDrop, name, whole, write};
 use crate::tests;
 
 tests! {
-    a_member_that_is_removed_stops_and_what_it_ran_is_replaced: [Kubectl, Members(3)],
+    a_pod_with_an_unknown_handler_gets_a_node_that_reports_it: [Members(2)],
+    another_scheduler_binds_a_pod_to_a_node_that_is_no_member_and_has_no_logs: [Kubectl],
+    a_member_that_is_removed_stops_and_what_it_ran_is_replaced: [Members(3)],
     any_of_three_machines_serves_the_cluster_and_any_may_be_lost: [Kubectl, Members(3)],
-    a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on: [Kubectl, Members(3)],
-    three_machines_killed_at_once_lose_no_answered_write_and_make_up_none: [Kubectl, Members(3)],
-    members_are_removed_until_one_is_left_and_it_goes_on: [Kubectl, Members(3)],
-    a_voter_that_stays_silent_gives_its_vote_to_a_spare: [Kubectl, Members(3)],
+    a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on: [Members(3)],
+    three_machines_killed_at_once_lose_no_answered_write_and_make_up_none: [Members(3)],
+    members_are_removed_until_one_is_left_and_it_goes_on: [Members(3)],
+    a_voter_that_stays_silent_gives_its_vote_to_a_spare: [Members(3)],
     a_token_that_does_not_hold_lets_nobody_in_and_says_why: [Kubectl, Members(2)],
-    a_machine_without_the_others_waits_for_them_and_says_so: [Kubectl, Members(3)],
+    a_machine_without_the_others_waits_for_them_and_says_so: [Members(3)],
     the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps: [Kubectl, Members(2)],
 }
 
@@ -62,7 +64,7 @@ fn any_of_three_machines_serves_the_cluster_and_any_may_be_lost() {
     assert_eq!(nodes.len(), 3, "every machine runs pods: {pods}");
     for pod in items(&pods) {
         for cluster in &members {
-            let logs = cluster.kubectl(&format!("logs {}", name(pod)));
+            let logs = cluster.logs(&name(pod));
             assert!(logs.contains("express-api v1 is starting"), "{logs}");
             let path = format!("/api/v1/namespaces/default/pods/{}:3000/proxy/", name(pod));
             let answer = cluster.http().get(&path);
@@ -224,7 +226,7 @@ fn a_member_that_is_removed_stops_and_what_it_ran_is_replaced() {
         "other-kubeconfig",
     ]);
     assert!(anew.fails().contains("was removed from the cluster"), "it does not come back");
-    let again = members[0].joined(&token(&members[1]), &["--name", "third", "--worker"]);
+    let again = members[0].joined(&token(&members[1]), &["--name", "third"]);
     let row = row(&again, 4);
     assert_eq!((row[1].as_str(), row[2].as_str()), ("third", "learner"), "an id is never given twice");
 }
@@ -310,7 +312,7 @@ fn a_machine_without_the_others_waits_for_them_and_says_so() {
     write_through(&members[0], "two-of-three");
     let stopped = members[1].signal("INT");
     assert!(stopped.success(), "{}", members[1].output());
-    let refused = members[0].kubectl_fails("create configmap one-of-three");
+    let refused = members[0].try_create("configmap/one-of-three", json!({})).status();
     assert!(refused.contains("no majority of the members is there"), "one of three decides nothing: {refused}");
     assert!(members[0].signal("INT").success(), "a member that decides nothing can be stopped");
 }
@@ -328,4 +330,40 @@ fn the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps() {
     });
     first.tell("CONT");
     write_through(&second, "together-again");
+}
+
+fn another_scheduler_binds_a_pod_to_a_node_that_is_no_member_and_has_no_logs() {
+    let cluster = Cluster::up();
+    cluster.apply("apiVersion: v1\nkind: Node\nmetadata: {name: far}");
+    cluster.kubectl(r#"run p --image=i --overrides={"spec":{"schedulerName":"other"}}"#);
+    cluster.kubectl(r#"patch pod p --subresource=status -p {"status":{"nominatedNodeName":"far"}}"#);
+    let bind = |label: &str| {
+        cluster.write(
+            "binding.yaml",
+            &format!(
+                "apiVersion: v1\nkind: Binding\nmetadata: {{name: p, labels: {{a: {label}}}}}\ntarget: {{name: far}}"
+            ),
+        );
+        cluster.run(&["create", "-f", "binding.yaml"])
+    };
+    assert!(bind("two words").fails().contains("metadata.labels"));
+    bind("word").ok();
+    assert_eq!(cluster.field("pod/p", "/status/nominatedNodeName"), "");
+    assert_eq!(cluster.kubectl("get pods -o name --field-selector status.nominatedNodeName=far"), "");
+    cluster.kubectl(
+        r#"patch pod p --subresource=status -p {"status":{"containerStatuses":[{"name":"p","state":{"running":{}}}]}}"#,
+    );
+    assert!(cluster.run(&["logs", "p"]).fails().contains(r#"no running member has the logs of node "far""#));
+}
+
+fn a_pod_with_an_unknown_handler_gets_a_node_that_reports_it() {
+    let first = Cluster::up();
+    let _second = first.joined(&token(&first), &["--name", "second"]);
+    first.until_ready("nodes");
+    first.create("runtimeclass/other", json!({"handler": "other"}));
+    first.create_pod("p", "i", json!({"runtimeClassName": "other"}));
+    eventually("its node names the handler", || {
+        let events = first.events("involvedObject.name=p");
+        if events.contains(r#"no runtime for "other""#) { Ok(()) } else { Err(events) }
+    });
 }

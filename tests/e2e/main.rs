@@ -34,6 +34,7 @@ mod guide_on_three;
 mod harness;
 mod host_network;
 mod hosts;
+mod image_copies;
 mod key_values;
 mod kill_loop;
 mod language_jobs;
@@ -53,14 +54,19 @@ mod rollout;
 mod scale_to_zero;
 mod services;
 mod sessions;
+mod shell_guides;
 mod shop;
 mod spin;
 mod starts;
 mod storage;
+mod surroundings;
 mod terminals;
+mod theft;
 mod top;
 mod upgrade;
+mod volume_moves;
 mod without_root;
+mod workers;
 
 fn main() -> ExitCode {
     if std::env::args().nth(1).as_deref() == Some(endurance::COMMAND) {
@@ -97,6 +103,7 @@ fn main() -> ExitCode {
         kill_loop::TESTS,
         language_jobs::TESTS,
         languages::TESTS,
+        image_copies::TESTS,
         local_images::TESTS,
         machines::TESTS,
         manifests::TESTS,
@@ -112,11 +119,16 @@ fn main() -> ExitCode {
         scale_to_zero::TESTS,
         services::TESTS,
         sessions::TESTS,
+        shell_guides::TESTS,
         shop::TESTS,
         spin::TESTS,
         starts::TESTS,
         storage::TESTS,
+        volume_moves::TESTS,
+        workers::TESTS,
         terminals::TESTS,
+        surroundings::TESTS,
+        theft::TESTS,
         top::TESTS,
         upgrade::TESTS,
         without_root::TESTS,

@@ -5,7 +5,7 @@ use crate::tests;
 
 tests! {
     any_member_answers_and_any_of_them_may_lead: [Kubectl],
-    stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another: [Kubectl],
+    stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another: [],
     up_and_down_find_a_process_whose_first_member_is_stopped: [],
     the_last_running_member_of_a_process_cannot_be_stopped: [],
 }
@@ -57,7 +57,7 @@ fn stopping_the_member_of_the_kubeconfig_says_how_to_switch_to_another() {
     let stopped = cluster.coracle(&["members", "stop", "2"]);
     assert!(stopped.stderr.contains("`coracle kubeconfig --server 1` switches"), "{stopped:?}");
     cluster.coracle(&["kubeconfig", "--server", "1"]).ok();
-    cluster.kubectl("get namespaces");
+    cluster.read("namespaces").ok();
 }
 
 fn up_and_down_find_a_process_whose_first_member_is_stopped() {

@@ -9,8 +9,8 @@ use crate::tests;
 
 tests! {
     webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_volumes: [Kubectl, Docker, WasmTargets],
-    a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket: [Kubectl],
-    no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work: [Kubectl, Docker],
+    a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket: [],
+    no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work: [Docker],
 }
 
 /// An image with a program that talks in datagrams.
@@ -72,7 +72,7 @@ fn answers(cluster: &User, asker: &str, address: &str) {
     let spec = json!({"restartPolicy": "Never", "containers": [ask]});
     create(cluster, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": asker}, "spec": spec}));
     wait(cluster, asker, "has asked", |status| phase(status, "Succeeded"));
-    let log = cluster.kubectl(&format!("logs {asker}"));
+    let log = cluster.logs(asker);
     assert!(log.contains("mixed heard \"hello\""), "{asker} printed {log:?}");
 }
 
@@ -82,7 +82,7 @@ fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_
     let mut cluster = Cluster::with(&Options { arguments: &arguments, ..Options::default() });
     import(&cluster);
     docker.tool(IMAGE, env!("CARGO_BIN_EXE_datagrams"));
-    cluster.kubectl("create configmap words --from-literal=word=given");
+    cluster.create("configmap/words", json!({"data": {"word": "given"}}));
     create(&cluster, &pod());
     let mixed = ready(&cluster, &[("app", 0), ("datagrams", 0), ("side", 0)]);
     prints(&cluster, "files", &["given"]);
@@ -113,7 +113,7 @@ fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_
     docker.run(&["kill", &docker.containers("coracle.dev/sandbox").remove(0)]).ok();
     ready(&cluster, &[("app", 2), ("side", 1)]);
     prints(&cluster, "side", &asked);
-    cluster.kubectl("delete pod mixed --timeout=60s");
+    cluster.delete("pod/mixed");
     eventually("nothing of the pod is left", || {
         let left = docker.containers("");
         if left.is_empty() { Ok(()) } else { Err(left) }
@@ -134,8 +134,8 @@ fn a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket() {
     };
     create(&cluster, &pod("reads", json!({"path": folder.path(), "type": "Directory"})));
     wait(&cluster, "reads", "has succeeded", |status| phase(status, "Succeeded"));
-    assert_eq!(cluster.kubectl("logs reads"), "of the node");
-    cluster.kubectl("delete pod reads --timeout=30s");
+    assert_eq!(cluster.logs("reads"), "of the node");
+    cluster.delete("pod/reads");
     let left = std::fs::read_to_string(folder.path().join("note")).expect("it is still there");
     assert_eq!(left, "from a guest\n");
     create(&cluster, &pod("socket", json!({"path": folder.path().join("word"), "type": "Socket"})));
@@ -192,6 +192,6 @@ fn no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work() {
         "initContainers": [script("makes", "echo first >/v/db"), looks], "containers": [script("reads", "cat /v/db")]});
     create(&cluster, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "looks"}, "spec": spec}));
     wait(&cluster, "looks", "has succeeded", |status| phase(status, "Succeeded"));
-    assert_eq!(cluster.kubectl("logs looks -c looks").trim(), "sees note");
-    assert_eq!(cluster.kubectl("logs looks -c reads").trim(), "first\nline");
+    assert_eq!(cluster.logs("looks -c looks").trim(), "sees note");
+    assert_eq!(cluster.logs("looks -c reads").trim(), "first\nline");
 }

@@ -16,7 +16,7 @@ use crate::tests;
 
 tests! {
     names_from_outside_are_asked_for_once_and_a_resolver_that_is_gone_harms_nobody: [],
-    services_and_ingresses_that_cannot_be_are_refused_by_field_and_those_that_lead_nowhere_say_so: [Kubectl, Program("curl")],
+    services_and_ingresses_that_cannot_be_are_refused_by_field_and_those_that_lead_nowhere_say_so: [Program("curl")],
 }
 
 const SERVFAIL: u8 = 2;
@@ -322,7 +322,7 @@ fn ingresses_that_cannot_be(cluster: &User) {
     let expression = rule("/(a|b", json!("ImplementationSpecific"));
     assert_eq!(cluster.http().json("POST", INGRESSES, &expression).code, 201);
     eventually("the Ingress is told what its path is", || {
-        let events = cluster.kubectl("get events --field-selector involvedObject.name=i");
+        let events = cluster.events("involvedObject.name=i");
         if events.contains("/(a|b") { Ok(()) } else { Err(events) }
     });
 }
@@ -333,7 +333,9 @@ fn a_service_without_endpoints_refuses(cluster: &Embedded) {
         json!({"type": "NodePort", "selector": {"app": "nobody"}, "ports": [{"port": 80, "nodePort": 31779}]}),
     );
     assert_eq!(cluster.http().json("POST", SERVICES, &nothing).code, 201);
-    assert!(cluster.kubectl("get endpoints nothing").contains("<none>"));
+    cluster.wait("it has no endpoints", "/api/v1/namespaces/default/endpoints/nothing", |found| {
+        found["subsets"].is_null()
+    });
     let page = format!("http://{}:31779/", cluster.ip());
     eventually("its port is open and ends at once", || {
         let mut curl = std::process::Command::new("curl");
@@ -344,6 +346,6 @@ fn a_service_without_endpoints_refuses(cluster: &Embedded) {
         // 7, 52 and 56: not connected, no answer, reset; 28 would be silence.
         if matches!(ran.code, Some(7 | 52 | 56)) { Ok(()) } else { Err(ran) }
     });
-    let proxied = cluster.kubectl_fails("get --raw /api/v1/namespaces/default/services/nothing/proxy/");
+    let proxied = cluster.read("service/nothing/proxy/").status();
     assert!(proxied.contains("no endpoints available for service \"nothing\""), "{proxied}");
 }

@@ -9,7 +9,7 @@ use crate::harness::{Docker, Embedded, Guest, IMAGE, Registry, eventually, http_
 use crate::tests;
 
 tests! {
-    a_resize_reaches_the_cgroups_of_the_containers_and_of_their_pod: [Kubectl, Docker, Root],
+    a_resize_reaches_the_cgroups_of_the_containers_and_of_their_pod: [Docker, Root],
     a_container_and_a_guest_read_an_image_volume_and_cannot_write_it: [Docker, Registry],
     pods_share_a_host_port_by_address_and_protocol: [Docker],
 }
@@ -43,8 +43,7 @@ fn a_resize_reaches_the_cgroups_of_the_containers_and_of_their_pod() {
 
     for (cpu, memory) in [(900, 96), (200, 32)] {
         let spec = whole(cpu, memory);
-        let patch = json!({"spec": spec}).to_string();
-        cluster.run(&["patch", "pod", "whole", "--subresource=resize", "-p", &patch]).ok();
+        cluster.patch("pod/whole/resize", json!({"spec": spec}));
         wait(&cluster, "whole", "is resized", |status| status["resources"] == spec["resources"]);
         assert_eq!(limits(), [Some(cpu * 100), Some(memory << 20)]);
         for id in &containers {
@@ -53,7 +52,7 @@ fn a_resize_reaches_the_cgroups_of_the_containers_and_of_their_pod() {
             assert_eq!(own.trim_start_matches('/'), format!("{slice} {} {}", cpu * 100, memory << 20));
         }
     }
-    cluster.kubectl("delete pod whole --timeout=60s");
+    cluster.delete("pod/whole");
     assert_eq!(limits(), [None, None]);
 }
 

@@ -8,9 +8,9 @@ use crate::tests;
 
 tests! {
     a_guest_just_under_its_limit_runs_on: [Kubectl],
-    a_node_runs_as_many_pods_as_it_is_told: [Kubectl],
+    a_node_runs_as_many_pods_as_it_is_told: [],
     pods_end_wait_and_are_told_things_as_in_kubernetes: [Kubectl],
-    a_pod_runs_despite_missing_imports_which_the_commands_and_one_event_list: [Kubectl],
+    a_pod_runs_despite_missing_imports_which_the_commands_and_one_event_list: [],
     pods_that_cannot_start_say_why: [Kubectl],
 }
 
@@ -70,7 +70,7 @@ fn a_node_runs_as_many_pods_as_it_is_told() {
         cluster
             .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
         if name != "three" {
-            cluster.kubectl(&format!("wait pod/{name} --for=condition=Ready --timeout=60s"));
+            cluster.until_ready(&format!("pod/{name}"));
         }
     }
     let waits = cluster.wait("the third has no place", &format!("{PODS}/three"), |pod| {
@@ -78,7 +78,7 @@ fn a_node_runs_as_many_pods_as_it_is_told() {
     });
     let why = waits["status"]["conditions"][0]["message"].as_str().unwrap_or_default();
     assert!(why.starts_with("0/1 nodes are available: 1 Too many pods."), "{why}");
-    assert_eq!(cluster.kubectl("get nodes -o jsonpath={.items[0].status.capacity.pods}"), "2");
+    assert_eq!(cluster.field("nodes", "/status/capacity/pods"), "2");
 }
 
 /// The row that `kubectl get pod` prints, ages masked.
@@ -145,7 +145,7 @@ fn commands_end(cluster: &User) {
     let pod = done("never", "Failed");
     assert_eq!(container(&pod)["state"]["terminated"]["exitCode"], 3);
     assert_eq!(row(cluster, "never"), "never  0/1  Error  0  AGE\n");
-    assert_eq!(cluster.kubectl("logs never"), "three\n");
+    assert_eq!(cluster.logs("never"), "three\n");
 }
 
 fn init_containers_run_first(cluster: &User) {
@@ -162,7 +162,7 @@ fn init_containers_run_first(cluster: &User) {
         pod["status"]["phase"] == "Failed"
     });
     assert_eq!(row(cluster, "init-fails"), "init-fails  0/1  Init:Error  0  AGE\n");
-    assert_eq!(cluster.kubectl("logs init-fails -c first"), "three\n");
+    assert_eq!(cluster.logs("init-fails -c first"), "three\n");
 }
 
 fn the_environment_comes_from_everywhere(cluster: &User) {
@@ -217,7 +217,7 @@ fn volumes_hold_files(cluster: &User) {
     let mounts = json!(["config", "secret", "downward", "projected"].map(mount));
     create(cluster, &pod("files", "test/files:v1", &json!({"volumes": volumes}), &json!({"volumeMounts": mounts})));
     logs(cluster, "files", |text| text.starts_with("blue hush test large\n"));
-    cluster.kubectl(r#"patch configmap settings -p {"data":{"color":"green"}}"#);
+    cluster.patch("configmap/settings", json!({"data": {"color": "green"}}));
     logs(cluster, "files", |text| text.contains("green hush test large\n"));
     let access = Guest::new().cat("namespace").print(" ").cat("token").print("\n").sleep(60_000).for_ever();
     cluster.import("test/access:v1", &access.wat());
@@ -227,7 +227,7 @@ fn volumes_hold_files(cluster: &User) {
     let review = json!({"spec": {"token": token}});
     let review = cluster.http().json("POST", "/apis/authentication.k8s.io/v1/tokenreviews", &review).json();
     assert_eq!(review["status"]["user"]["extra"]["authentication.kubernetes.io/pod-name"], json!(["access"]));
-    cluster.kubectl("delete pod access --grace-period=0 --force");
+    cluster.delete("pod/access?gracePeriodSeconds=0");
     let foreign = json!({"volumes": [{"name": "disk", "nfs": {"server": "files.example", "path": "/"}}]});
     let main = json!({"volumeMounts": [{"name": "disk", "mountPath": "/disk"}]});
     create(cluster, &pod("foreign", "test/files:v1", &foreign, &main));
@@ -236,7 +236,8 @@ fn volumes_hold_files(cluster: &User) {
         Warning FailedMount: MountVolume.SetUp failed for volume "disk" : volumes of type nfs are not supported by this node
     "#]].assert_eq(&events_until(cluster, "foreign", "FailedMount"));
     assert_eq!(row(cluster, "foreign"), "foreign  0/1  ContainerCreating  0  AGE\n");
-    cluster.kubectl("delete pod files foreign --wait=true --timeout=20s");
+    cluster.delete("pod/files");
+    cluster.delete("pod/foreign");
 }
 
 fn memory_is_limited(cluster: &Cluster) {
@@ -248,7 +249,7 @@ fn memory_is_limited(cluster: &Cluster) {
     let state = &container(&pod)["state"]["terminated"];
     assert_eq!((&state["reason"], &state["exitCode"]), (&json!("OOMKilled"), &json!(137)));
     assert_eq!(row(cluster, "growing"), "growing  0/1  OOMKilled  0  AGE\n");
-    let printed = cluster.kubectl("logs growing");
+    let printed = cluster.logs("growing");
     assert_eq!(
         printed.lines().filter(|line| *line == "one more").count(),
         15,
@@ -265,7 +266,7 @@ fn a_guest_just_under_its_limit_runs_on() {
     let limits = json!({"resources": {"limits": {"memory": "16Mi"}}});
     create(cluster, &pod("large", "test/large:v1", &json!({}), &limits));
     logs(cluster, "large", |text| text == "large\n");
-    cluster.kubectl("wait pod/large --for=condition=Ready --timeout=20s");
+    cluster.until_ready("pod/large");
     assert_eq!(row(cluster, "large"), "large  1/1  Running  0  AGE\n");
     if let (Some(before), Some(now)) = (before, cluster.resident_memory()) {
         assert!(now >= before + (14 << 20), "what the guest wrote to counts as the process's: {before} and then {now}");
@@ -279,7 +280,7 @@ fn a_guest_just_under_its_limit_runs_on() {
             "no mapping has the guest's pages"
         );
     }
-    cluster.kubectl("delete pod large --grace-period=0 --force");
+    cluster.delete("pod/large?gracePeriodSeconds=0");
 }
 
 fn probes_decide(cluster: &User) {
@@ -311,7 +312,8 @@ fn probes_decide(cluster: &User) {
     assert_eq!(row(cluster, "probed"), "probed  1/1  Running  0  AGE\n");
     assert_eq!(row(cluster, "unready"), "unready  0/1  Running  0  AGE\n");
     events_until(cluster, "unready", "Readiness probe failed: HTTP probe failed with statuscode: 404");
-    cluster.kubectl("delete pod unhealthy unready --grace-period=0 --force");
+    cluster.delete("pod/unhealthy?gracePeriodSeconds=0");
+    cluster.delete("pod/unready?gracePeriodSeconds=0");
 }
 
 fn a_pod_runs_despite_missing_imports_which_the_commands_and_one_event_list() {

@@ -6,8 +6,8 @@ use crate::harness::{Cluster, Guest, MemoryCgroup, Options, eventually, program}
 use crate::tests;
 
 tests! {
-    a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory: [Kubectl, Cgroups],
-    a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so: [Kubectl],
+    a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory: [Cgroups],
+    a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so: [],
     a_changed_file_that_is_run_again_leaves_only_the_last_revisions: [],
 }
 
@@ -62,7 +62,7 @@ fn a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory() {
     assert_eq!([&status["capacity"]["memory"], &status["allocatable"]["memory"]], ["1Gi", "668Mi"]);
 
     cluster.apply(&workload("Deployment", "honest"));
-    cluster.kubectl("scale deployment honest --replicas 40");
+    cluster.scale("deployment/honest", 40);
     until_tainted(&cluster, "memory-pressure");
     cluster
         .wait("a pod is evicted", PODS, |pods| items(&pods["items"]).any(|pod| pod["status"]["reason"] == "Evicted"));
@@ -81,7 +81,7 @@ fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so(
         cluster.apply(&pod(name, name, &json!({})));
         until_running(&cluster, name);
     }
-    cluster.kubectl("delete pod unused");
+    cluster.delete("pod/unused");
     cluster.signal("INT");
 
     cluster.start(&["--eviction-hard", "nodefs.available<1Ei,pid.available<1E"]);

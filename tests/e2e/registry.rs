@@ -7,10 +7,10 @@ use crate::harness::{Embedded, Guest, PASSWORD, Registry, USER, User, eventually
 use crate::tests;
 
 tests! {
-    a_private_version_rolls_out_once_its_secret_is_there: [Kubectl, Registry],
-    a_service_accounts_secret_opens_a_registry_and_a_missing_one_is_named: [Kubectl, Registry],
-    mirrors_of_the_registries_file_are_asked_first: [Kubectl, Registry],
-    an_image_that_is_not_there_is_not_found: [Kubectl, Registry],
+    a_private_version_rolls_out_once_its_secret_is_there: [Registry],
+    a_service_accounts_secret_opens_a_registry_and_a_missing_one_is_named: [Registry],
+    mirrors_of_the_registries_file_are_asked_first: [Registry],
+    an_image_that_is_not_there_is_not_found: [Registry],
 }
 
 /// A program that says its version and stays.
@@ -37,10 +37,10 @@ fn a_private_version_rolls_out_once_its_secret_is_there() {
     let digest = pushed.split(['(', ')']).nth(1).expect("the digest of what was pushed is told").to_owned();
 
     cluster.apply(&deployment(&old));
-    cluster.kubectl("rollout status deployment express --timeout=60s");
+    cluster.until_ready("deployment/express");
     the_events_tell_of_the_pull(&cluster, &old);
 
-    cluster.kubectl(&format!("set image deployment/express express={new}"));
+    cluster.set_image("deployment/express", "express", &new);
     let waiting = |reason: &'static str| {
         cluster.wait(reason, "/api/v1/namespaces/default/pods", |pods| {
             let pods = pods["items"].as_array().into_iter().flatten();
@@ -49,29 +49,29 @@ fn a_private_version_rolls_out_once_its_secret_is_there() {
         })
     };
     waiting("ImagePullBackOff");
-    let events = cluster.kubectl("get events --field-selector reason=Failed -o jsonpath={.items[*].message}");
+    let events = cluster.events("reason=Failed");
     let denied = format!("pull access denied for {}/express", private.host);
     assert!(events.contains(&denied) && events.contains("unauthorized"), "{events}");
     assert!(events.contains("Error: ErrImagePull"), "{events}");
 
-    let secret = format!(
-        "create secret docker-registry registry --docker-server={} --docker-username={USER} --docker-password={PASSWORD}",
-        private.host
-    );
-    cluster.kubectl(&secret);
-    let patch = json!({"spec": {"template": {"spec": {"imagePullSecrets": [{"name": "registry"}]}}}}).to_string();
-    cluster.run(&["patch", "deployment", "express", "-p", &patch]).ok();
-    cluster.kubectl("rollout status deployment express --timeout=60s");
-    let ids = cluster.kubectl("get pods -l app=express -o jsonpath={.items[*].status.containerStatuses[*].imageID}");
+    create_pull_secret(&cluster, &private.host);
+    let patch = json!({"spec": {"template": {"spec": {"imagePullSecrets": [{"name": "registry"}]}}}});
+    cluster.patch("deployment/express", patch);
+    cluster.until_ready("deployment/express");
+    let ids = cluster.fields("pods?labelSelector=app=express", "/status/containerStatuses/0/imageID");
     let expected = format!("{}/express@{digest}", private.host);
-    assert!(ids.split(' ').any(|id| id == expected), "{ids} has no {expected}");
-    assert!(cluster.kubectl("logs deployment/express").contains("express v2.1.1 runs"));
+    assert!(ids.contains(&expected), "{ids:?} has no {expected}");
+    assert!(cluster.logs("deployment/express").contains("express v2.1.1 runs"));
+}
+
+fn create_pull_secret(cluster: &User, server: &str) {
+    let data =
+        json!({".dockerconfigjson": json!({"auths": {server: {"username": USER, "password": PASSWORD}}}).to_string()});
+    cluster.create("secret/registry", json!({"type": "kubernetes.io/dockerconfigjson", "stringData": data}));
 }
 
 fn the_events_tell_of_the_pull(cluster: &User, image: &str) {
-    let of = |reason: &str| {
-        cluster.kubectl(&format!("get events --field-selector reason={reason} -o jsonpath={{.items[*].message}}"))
-    };
+    let of = |reason: &str| cluster.events(&format!("reason={reason}"));
     assert!(of("Pulling").contains(&format!("Pulling image \"{image}\"")));
     let pulled = of("Pulled");
     assert!(pulled.contains(&format!("Successfully pulled image \"{image}\" in ")), "{pulled}");
@@ -88,19 +88,14 @@ fn a_service_accounts_secret_opens_a_registry_and_a_missing_one_is_named() {
     let cluster = Embedded::up();
     private.push("tool:1", &Guest::new().print("it runs\n").wat()).ok();
     let image = format!("{}/tool:1", private.host);
-    let run = |name: &str| cluster.kubectl(&format!("run {name} --image={image} --restart=Never"));
-    cluster.run(&["patch", "serviceaccount", "default", "-p", r#"{"imagePullSecrets": [{"name": "registry"}]}"#]).ok();
+    let run = |name: &str| cluster.create_pod(name, &image, json!({"restartPolicy": "Never"}));
+    cluster.patch("serviceaccount/default", json!({"imagePullSecrets": [{"name": "registry"}]}));
     run("before");
     eventually("the missing secret is named", || {
-        let reason = "reason=FailedToRetrieveImagePullSecret";
-        let events =
-            cluster.kubectl(&format!("get events --field-selector {reason} -o jsonpath={{.items[*].message}}"));
+        let events = cluster.events("reason=FailedToRetrieveImagePullSecret");
         if events.contains("Unable to retrieve some image pull secrets (registry)") { Ok(()) } else { Err(events) }
     });
-    cluster.kubectl(&format!(
-        "create secret docker-registry registry --docker-server=http://{} --docker-username={USER} --docker-password={PASSWORD}",
-        private.host
-    ));
+    create_pull_secret(&cluster, &format!("http://{}", private.host));
     run("after");
     for pod in ["before", "after"] {
         let path = format!("/api/v1/namespaces/default/pods/{pod}");
@@ -119,7 +114,7 @@ fn mirrors_of_the_registries_file_are_asked_first() {
     let registries = Registries::read(file.path()).expect("the file says how registries are reached");
     let cluster = Embedded::with(|builder, _| builder.registries(registries));
     open.push("mirrored/tool:1", &Guest::new().print("it runs\n").wat()).ok();
-    cluster.kubectl("run tool --image=r.example.com/team/tool:1 --restart=Never");
+    cluster.create_pod("tool", "r.example.com/team/tool:1", json!({"restartPolicy": "Never"}));
     let path = "/api/v1/namespaces/default/pods/tool";
     let pod = cluster.wait("the pod has run", path, |pod| pod["status"]["phase"] == "Succeeded");
     let id = pod["status"]["containerStatuses"][0]["imageID"].as_str().unwrap_or_default().to_owned();
@@ -130,7 +125,7 @@ fn an_image_that_is_not_there_is_not_found() {
     let open = Registry::open();
     let cluster = Embedded::up();
     open.push("tool:1", &Guest::new().wat()).ok();
-    cluster.kubectl(&format!("run tool --image={}/tool:2 --restart=Never", open.host));
+    cluster.create_pod("tool", &format!("{}/tool:2", open.host), json!({"restartPolicy": "Never"}));
     let path = "/api/v1/namespaces/default/pods/tool";
     let pod = cluster.wait("the pull failed", path, |pod| {
         pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"].is_string()

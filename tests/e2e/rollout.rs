@@ -4,7 +4,7 @@ use crate::harness::{Client, Connections, Embedded, Load};
 use crate::tests;
 
 tests! {
-    rolling_from_one_release_to_the_next_under_load_loses_no_request: [Kubectl, Busy],
+    rolling_from_one_release_to_the_next_under_load_loses_no_request: [Busy],
     kubectl_restarts_lists_and_undoes_the_revisions_of_a_set: [CurrentKubectl],
 }
 
@@ -23,12 +23,12 @@ spec:
 fn rolling_from_one_release_to_the_next_under_load_loses_no_request() {
     let cluster = Embedded::up();
     cluster.apply(&format!("{CONFIG}\n---\n{DEPLOYMENT}\n---\n{SERVICE}"));
-    cluster.kubectl("rollout status deployment express-api-deployment --timeout=60s");
+    cluster.until_ready("deployment/express-api-deployment");
     let client = |connections| Client { address: format!("{}:30982", cluster.ip()), path: "/", connections };
     let clients = [Connections::OneARequest, Connections::KeptAlive].into_iter().flat_map(|kind| vec![client(kind); 3]);
     let load = Load::begin(clients);
-    cluster.kubectl("set image deployment/express-api-deployment express-api-container=coracle.dev/examples/web:v2");
-    cluster.kubectl("rollout status deployment express-api-deployment --timeout=60s");
+    cluster.set_image("deployment/express-api-deployment", "express-api-container", "coracle.dev/examples/web:v2");
+    cluster.until_ready("deployment/express-api-deployment");
     for answers in load.end(" v2, ") {
         assert!(answers.failures.is_empty(), "{answers:?}");
         assert!(answers.first.contains(" v1, "), "{answers:?}");

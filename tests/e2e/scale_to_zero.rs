@@ -6,8 +6,8 @@ use crate::harness::{Embedded, eventually, http_get, machines};
 use crate::tests;
 
 tests! {
-    clients_of_any_machine_start_a_deployment_and_keep_it_running: [Kubectl, Members(3)],
-    a_request_to_an_ingress_starts_a_stopped_deployment: [Kubectl],
+    clients_of_any_machine_start_a_deployment_and_keep_it_running: [Members(3)],
+    a_request_to_an_ingress_starts_a_stopped_deployment: [],
 }
 
 const WEB: &str = "/apis/apps/v1/namespaces/default/deployments/web";
@@ -43,11 +43,11 @@ fn clients_of_any_machine_start_a_deployment_and_keep_it_running() {
     follower.apply(MANIFEST);
     eventually("the image is compiled", || http_get(&node_port, "/"));
     let open = TcpStream::connect(&node_port).expect("the node port is open");
-    follower.kubectl("annotate deployment web coracle.dev/scale-to-zero=1s");
+    follower.annotate("deployment/web", "coracle.dev/scale-to-zero", "1s");
 
     // The witness has a longer idle time and no client.
     follower.apply(&MANIFEST.replace(": web", ": witness").replace("30080", "30081"));
-    follower.kubectl("annotate deployment witness coracle.dev/scale-to-zero=2s");
+    follower.annotate("deployment/witness", "coracle.dev/scale-to-zero", "2s");
     follower.wait("the witness stops", &WEB.replace("web", "witness"), |witness| witness["spec"]["replicas"] == 0);
     assert_eq!(follower.get(WEB)["spec"]["replicas"], 1);
     drop(open);
@@ -55,7 +55,7 @@ fn clients_of_any_machine_start_a_deployment_and_keep_it_running() {
     stops();
     http_get(&node_port, "/").expect("the first request is answered");
     stops();
-    assert!(follower.kubectl("get --raw /api/v1/namespaces/default/services/web:3000/proxy/").contains("Hello"));
+    assert!(follower.read("/api/v1/namespaces/default/services/web:3000/proxy/").ok().text.contains("Hello"));
 }
 
 const INGRESS: &str = "
@@ -75,7 +75,7 @@ fn a_request_to_an_ingress_starts_a_stopped_deployment() {
     cluster.apply(&MANIFEST.replace("      nodeName: first\n", ""));
     cluster.apply(INGRESS);
     eventually("the Ingress answers", || http_get(&ingress, "/"));
-    cluster.kubectl("annotate deployment web coracle.dev/scale-to-zero=1s");
+    cluster.annotate("deployment/web", "coracle.dev/scale-to-zero", "1s");
     // The second round shows that the Ingress keeps no connection open.
     for _ in 0..2 {
         cluster.wait("it stops", WEB, |web| web["spec"]["replicas"] == 0 && web["status"]["replicas"].is_null());

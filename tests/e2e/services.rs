@@ -9,7 +9,7 @@ use crate::harness::{Embedded, eventually, finish, http_get};
 use crate::tests;
 
 tests! {
-    the_service_of_the_api_server_has_the_same_endpoint_in_both_kinds: [Kubectl],
+    the_service_of_the_api_server_has_the_same_endpoint_in_both_kinds: [],
     services_are_reached_by_load_balancers_dns_and_ingresses_as_policies_allow: [Kubectl, Program("curl")],
 }
 

@@ -1,8 +1,5 @@
 //! `kubectl exec`, `attach` and `cp`, and probes and hooks that are commands.
 
-use std::io::Write as _;
-use std::process::Stdio;
-
 use serde_json::json;
 
 use crate::harness::{Embedded, User, eventually};
@@ -146,16 +143,11 @@ fn who_is_attached_writes_what_the_container_reads() {
     });
     // This one waits for the next.
     for (said, all) in [("one\n", "one\n"), ("two\n", "one\ntwo\n")] {
-        let mut attached = cluster.kubectl_command(&["attach", "-i", "open"]);
-        attached.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        let mut attached = attached.spawn().expect("kubectl starts");
-        attached.stdin.take().expect("it is piped").write_all(said.as_bytes()).expect("kubectl reads");
+        cluster.run_with(&["attach", "-i", "open"], &[], Some(said)).ok();
         eventually("the program has read it", || {
             let log = cluster.kubectl("logs open");
             if log == all { Ok(()) } else { Err(log) }
         });
-        let _ = attached.kill();
-        let _ = attached.wait();
     }
     assert_eq!(cluster.get("/api/v1/namespaces/default/pods/open")["status"]["phase"], "Running");
 }

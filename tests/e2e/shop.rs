@@ -119,7 +119,7 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
 }
 
 fn the_embedding_guide_shows_the_files_of_the_shop() {
-    let guide = source("../../docs/embedding.md");
+    let guide = source("../../docs/guides/embedding.md");
     for file in ["shop.wit", "main.rs", "rules/Cargo.toml", "rules/bulk.rs", "rules/endless.rs", "rules/scarce.py"] {
         let text = source(file).replace("../examples/shop/shop.wit", "shop.wit");
         let code = text

@@ -14,9 +14,9 @@ use crate::tests;
 
 tests! {
     a_guest_of_spins_sdk_has_keys_and_variables_under_each_name_on_both_backends:
-        [Kubectl, Python("componentize_py"), Python("spin_sdk"), Program("redis-server")],
-    each_component_of_a_manifest_has_its_own_routes_files_variables_stores_and_hosts: [Kubectl, WasmTargets],
-    a_pushed_application_runs_as_spins_operator_deploys_it: [Kubectl, WasmTargets, Registry, Program("curl")],
+        [Python("componentize_py"), Python("spin_sdk"), Program("redis-server")],
+    each_component_of_a_manifest_has_its_own_routes_files_variables_stores_and_hosts: [WasmTargets],
+    a_pushed_application_runs_as_spins_operator_deploys_it: [WasmTargets, Registry, Program("curl")],
 }
 
 const SOURCE: &str = include_str!("../guests/programs/spin_sdk_names.py");
@@ -53,7 +53,7 @@ fn a_guest_of_spins_sdk_has_keys_and_variables_under_each_name_on_both_backends(
             if status["ready"] == true { Ok(()) } else { Err(status) }
         });
         let answer = cluster.http().get(&format!("{path}:8080/proxy/"));
-        assert_eq!(answer.code, 200, "{}", cluster.kubectl(&format!("logs {name}")));
+        assert_eq!(answer.code, 200, "{}", cluster.logs(name));
         expect![[r#"
             [b'a', None, True, ['a', 'b'], Ok(value=None), 'db']
             [b'a', False, ['a', 'd'], Error_NoSuchStore(), 'db', Error_Undefined(value="the container's environment has no SPIN_VARIABLE_ABSENT")]
@@ -178,7 +178,7 @@ fn each_component_of_a_manifest_has_its_own_routes_files_variables_stores_and_ho
         /?trap 500 the guest ended without an answer
     "#]]
     .assert_eq(&answers(&cluster, "my-shop:8080", &paths));
-    let log = cluster.kubectl("logs deployment/my-shop");
+    let log = cluster.logs("deployment/my-shop");
     assert!(log.contains("allowed_outbound_hosts of the component back does not allow http://localhost:8080"), "{log}");
 }
 

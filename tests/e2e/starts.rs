@@ -2,13 +2,16 @@
 
 use std::net::TcpListener;
 
+use serde_json::json;
+
 use crate::harness::{Cluster, Hosts, Options, eventually, program};
 use crate::tests;
 
 tests! {
     a_member_outlives_a_failed_invitation: [Namespaces],
     a_service_prints_no_token: [Namespaces],
-    a_cluster_that_began_on_loopback_invites_to_its_new_address_with_one_token: [Namespaces],
+    a_cluster_that_began_on_loopback_names_its_new_address: [Namespaces],
+    only_the_first_start_makes_a_join_token: [Namespaces],
     a_node_has_the_address_of_its_node_ports_wherever_the_cluster_listens: [Kubectl, Namespaces, Program("curl")],
     a_node_does_not_take_the_address_of_a_bridge_of_containers: [Kubectl, Namespaces],
     a_node_port_of_another_program_is_not_shown_as_the_address_of_a_service: [],
@@ -20,7 +23,7 @@ tests! {
     down_deletes_no_data_of_another_running_cluster: [],
     down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one: [],
     down_deletes_no_data_of_another_stopped_cluster: [],
-    a_pull_without_a_configuration_of_docker_warns_of_nothing: [Kubectl],
+    a_pull_without_a_configuration_of_docker_warns_of_nothing: [],
 }
 
 const NODE_ADDRESS: [&str; 4] =
@@ -40,20 +43,37 @@ fn node_address(hosts: &Hosts, cluster: &Cluster) -> String {
     })
 }
 
-fn a_cluster_that_began_on_loopback_invites_to_its_new_address_with_one_token() {
+fn a_cluster_that_began_on_loopback_names_its_new_address() {
     let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
     up_on(&hosts, &mut cluster, &[]);
     assert!(!cluster.output().contains("coracle join"), "{}", cluster.output());
     let created = hosts.run_on(0, &cluster, &["token", "create"]);
     assert!(created.stderr.contains("no other machine reaches this cluster yet"), "{created:?}");
-    let [first, second] = [(); 2].map(|()| {
-        cluster.signal("INT");
-        up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
-        cluster.output().lines().find(|line| line.contains("--token")).unwrap_or_default().trim().to_owned()
-    });
-    assert!(first.starts_with("coracle join 10.77.0.1:6443 --token "), "{first}");
-    assert_eq!(second, first, "a start uses the valid token again");
+    cluster.signal("INT");
+    up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
+    let advice = "joins at 10.77.0.1:6443, with a token from `coracle token create`";
+    assert!(cluster.output().contains(advice), "{}", cluster.output());
     assert_eq!(hosts.run_on(0, &cluster, &["token", "create"]).stderr, "");
+}
+
+fn only_the_first_start_makes_a_join_token() {
+    let (hosts, mut first, mut second) = (Hosts::new(2), Cluster::elsewhere(), Cluster::elsewhere());
+    let restart = |cluster: &mut Cluster| {
+        cluster.signal("INT");
+        up_on(&hosts, cluster, &[]);
+    };
+    let invitation =
+        |cluster: &Cluster| cluster.output().lines().find(|line| line.contains("--token")).map(str::to_owned);
+    up_on(&hosts, &mut first, &["--listen", "0.0.0.0:6443"]);
+    let printed = invitation(&first).expect("the first start prints a token");
+    restart(&mut first);
+    assert_eq!(invitation(&first).as_ref(), Some(&printed), "a start prints the valid token again");
+    let join: Vec<&str> = printed.split_whitespace().skip(1).collect();
+    second.run_program(hosts.on(1, &program(second.directory())), &join);
+    hosts.run_on(0, &first, &["token", "revoke", join[3]]).ok();
+    restart(&mut first);
+    assert_eq!((invitation(&first), invitation(&second)), (None, None));
+    assert_eq!(hosts.run_on(0, &first, &["token", "list"]).ok().lines().count(), 1, "only the heading");
 }
 
 fn a_node_has_the_address_of_its_node_ports_wherever_the_cluster_listens() {
@@ -198,7 +218,7 @@ fn use_by_default(user: &Cluster, owner: &Cluster) {
 
 fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {
     let cluster = Cluster::up();
-    cluster.kubectl(&format!("run tool --image={}:1/tool:1", cluster.ip()));
+    cluster.create_pod("tool", &format!("{}:1/tool:1", cluster.ip()), json!({}));
     cluster.wait("the pull failed", "/api/v1/namespaces/default/pods/tool", |pod| {
         pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"].is_string()
     });
@@ -207,9 +227,7 @@ fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {
 
 fn a_member_outlives_a_failed_invitation() {
     let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
-    up_on(&hosts, &mut cluster, &[]);
-    cluster.signal("INT");
-    std::fs::create_dir(cluster.data_dir().join("invitation.token")).expect("a folder takes the file's place");
+    std::fs::create_dir_all(cluster.data_dir().join("invitation.token")).expect("a folder takes the file's place");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
     assert!(cluster.output().contains("No join token was created"), "{}", cluster.output());
 }

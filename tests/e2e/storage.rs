@@ -10,9 +10,9 @@ use crate::tests;
 
 tests! {
     postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore: [Kubectl, Docker, Program("pg_ctlcluster")],
-    a_guest_finds_its_folder_again_until_the_claim_is_deleted: [Kubectl],
-    commands_name_the_claims_and_pods_that_they_put_at_risk: [Kubectl, Members(3)],
-    commands_that_end_volumes_in_memory_name_their_claims: [Kubectl],
+    a_guest_finds_its_folder_again_until_the_claim_is_deleted: [],
+    commands_name_the_claims_and_pods_that_they_put_at_risk: [Members(3)],
+    commands_that_end_volumes_in_memory_name_their_claims: [],
 }
 
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
@@ -78,7 +78,8 @@ fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
     fs::rename(cluster.path("aside"), &folder).unwrap();
     assert_eq!(exit_code(&cluster, "later"), Some(EXISTS));
 
-    cluster.kubectl("delete pods,pvc --all");
+    cluster.delete("pods");
+    cluster.delete("pvc");
     cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| list["items"][0].is_null());
     assert!(!folder.exists());
 }

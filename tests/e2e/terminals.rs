@@ -105,4 +105,5 @@ fn a_pods_terminal_is_left_and_returned_to_and_ctrl_c_ends_its_program() {
         pod["status"]["phase"] == "Failed"
     });
     assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 130);
+    second.ends_with(0);
 }

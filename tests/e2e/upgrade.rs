@@ -1,23 +1,31 @@
 //! An upgrade of a running cluster: one machine after the other comes back as the next version, while clients write and pods run.
+//!
+//! The earlier version is this program at a lower feature level, or the real one that `CORACLE_TESTS_EARLIER` names.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Http, Token, User, eventually, program};
+use crate::harness::{Cluster, Guest, Http, Token, User, eventually, finish, machines, program};
 use crate::kill_loop::{CONFIG_MAPS, EXAMPLE, StopOnDrop, name, whole, write};
 use crate::machines::{DEPLOYMENT, three};
 use crate::tests;
 
 tests! {
-    machines_of_two_versions_are_one_cluster_until_all_are_upgraded: [Kubectl, Members(3)],
+    the_data_directory_and_the_backup_of_each_release_start: [Program("tar")],
+    machines_of_two_versions_are_one_cluster_until_all_are_upgraded: [Members(3)],
 }
 
+/// `tests/releases/record` made their archives.
+const RELEASES: [&str; 1] = ["0.1.0"];
 const MEMBERS: &str = "/coracle/v1/members";
 
 fn machines_of_two_versions_are_one_cluster_until_all_are_upgraded() {
-    let mut members = three();
+    let earlier = std::env::var_os("CORACLE_TESTS_EARLIER");
+    let mut members = earlier.map_or_else(three, |earlier| three_of(&earlier));
     members[0].apply(EXAMPLE);
     let ready = |deployment: &Value| deployment["status"]["readyReplicas"] == 4;
     members[0].wait("the Deployment is ready", DEPLOYMENT, ready);
@@ -63,6 +71,51 @@ fn machines_of_two_versions_are_one_cluster_until_all_are_upgraded() {
         other => Err(other),
     });
     an_old_version_does_not_come_back(&mut members[1], old);
+}
+
+fn three_of(earlier: &OsStr) -> [Cluster; 3] {
+    let start = |name: &str, arguments: &[&str]| {
+        let (mut member, mut program) = (Cluster::elsewhere(), Command::new(earlier));
+        program.env("HOME", member.directory());
+        member
+            .run_program(program, &[arguments, &["--name", name, "--listen", &format!("{}:0", member.ip())]].concat());
+        member
+    };
+    let first = start("first", &["up"]);
+    let join = |name| start(name, &["join", &first.address(), "--token", &machines::token(&first)]);
+    let [second, third] = ["second", "third"].map(join);
+    first.wait("all three vote", MEMBERS, |list| list["members"][0]["status"]["membership"]["voters"][2].is_u64());
+    [first, second, third]
+}
+
+fn the_data_directory_and_the_backup_of_each_release_start() {
+    for (release, restores) in RELEASES.iter().flat_map(|release| [(release, false), (release, true)]) {
+        let (mut cluster, mut tar) = (Cluster::elsewhere(), Command::new("tar"));
+        let archive = format!("{}/releases/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+        tar.args(["-xzf", &archive, ".config", if restores { "backup" } else { "data" }])
+            .current_dir(cluster.directory());
+        finish(tar).ok();
+        if restores {
+            let mut keys = cluster.path(".config/coracle/keys").read_dir().into_iter().flatten().flatten();
+            let key = keys.next().expect("the archive has the key").path().display().to_string();
+            cluster.coracle(&["snapshot", "restore", "backup", "--data-dir", "data", "--key-file", &key]).ok();
+        }
+        cluster.start(&["--name", "desk", "--listen", &format!("{}:0", cluster.ip())]);
+        assert_eq!(cluster.get("/apis/example.com/v1/notes/first")["text"], "kept");
+        eventually("the pod serves with its Secret", || {
+            let answer = cluster.read("service/web:3000/proxy/");
+            if answer.text.starts_with("Hello") { Ok(()) } else { Err(answer) }
+        });
+        cluster.import("reader:1", &Guest::new().cat("note").wat());
+        cluster.apply(
+            "{apiVersion: v1, kind: Pod, metadata: {name: reader}, spec: {restartPolicy: Never,
+              automountServiceAccountToken: false, volumes: [{name: data, persistentVolumeClaim: {claimName: data}}],
+              initContainers: [{name: imported, image: 'empty:1'}],
+              containers: [{name: c, image: 'reader:1', volumeMounts: [{name: data, mountPath: /data}]}]}}",
+        );
+        cluster.until_ready("pod/reader");
+        assert_eq!(cluster.logs("reader -c c -f"), "kept\n");
+    }
 }
 
 fn an_old_version_does_not_come_back(member: &mut Cluster, old: u64) {

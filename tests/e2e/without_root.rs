@@ -58,6 +58,10 @@ fn without_the_privilege_a_helper_leads_containers_to_services_and_goes_with_its
         let ran = kubectl(&["exec", "client", "--", "wget", "-q", "-O-", "http://shop/"]);
         if ran.code == Some(0) && ran.stdout == "web\n" { Ok(()) } else { Err(ran) }
     });
+    eventually("the helper lets the kernel refuse a closed port", || {
+        let ran = kubectl(&["exec", "client", "--", "busybox", "nc", "shop", "81"]);
+        if ran.stderr.contains("Connection refused") { Ok(()) } else { Err(ran) }
+    });
     let helpers = || docker.run(&["ps", "-aq", "--filter", "name=coracle_HOST_NETWORK"]).ok();
     assert_eq!(helpers().lines().count(), 1);
 

@@ -52,7 +52,7 @@ fn evaluate(source: &str, expression: &str) -> Option<u64> {
 #[test]
 fn the_documented_limits_equal_their_constants() {
     let (mut compared, mut wrong) = (0, Vec::new());
-    for row in read("docs/limits.md").lines() {
+    for row in (read("docs/reference/limits.md") + &read("docs/design/bounds.md")).lines() {
         let cells: Vec<&str> = row.split(" | ").collect();
         let [_, bound, place, _] = cells[..] else { continue };
         let mut names = place.split('`').skip(1).step_by(2);
@@ -64,7 +64,7 @@ fn the_documented_limits_equal_their_constants() {
             wrong.push(format!("{row}\n    the code has {actual:?}"));
         }
     }
-    assert!(wrong.is_empty(), "docs/limits.md differs from the code:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "the documents differ from the code:\n{}", wrong.join("\n"));
     assert!(compared > 200, "the test found only {compared} constants");
 }
 
@@ -100,6 +100,14 @@ fn every_link_leads_to_a_file_and_a_heading() {
 
 #[test]
 fn the_entry_pages_stay_short() {
-    assert!(read("README.md").lines().count() <= 200, "move details from README.md to docs/");
+    assert!(read("README.md").lines().count() < 200, "move details from README.md to docs/");
     assert!(read("ARCHITECTURE.md").len() <= 12_000, "move details from ARCHITECTURE.md to docs/design/");
+}
+
+#[test]
+fn the_book_has_every_page() {
+    let summary = read("docs/SUMMARY.md");
+    for page in files("md").iter().filter_map(|path| path.strip_prefix("docs/")) {
+        assert!(page == "SUMMARY.md" || summary.contains(&format!("]({page})")), "docs/SUMMARY.md lacks {page}");
+    }
 }

@@ -1,11 +1,13 @@
-//! Finds unused dependencies, and tests that no program includes.
+//! Finds unused dependencies, crates that are built twice, and tests that no program includes.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::metadata::{Metadata, Target};
 
-/// Dependencies that a crate has for their features alone: the binary chooses the version of the typed kinds.
-const FOR_FEATURES: &[(&str, &str)] = &[("coracle-benches", "k8s-openapi"), ("coracle-cli", "k8s-openapi")];
+/// Dependencies that a crate has for their features alone, or that only a module of a program names.
+const FOR_FEATURES: &[(&str, &str)] = &[("coracle-benches", "k8s-openapi"), ("coracle-examples", "schemars")];
 
 /// The fence labels of examples that are not compiled.
 const NO_RUST: &[&str] = &["console", "ignore", "json", "rust,ignore", "text", "yaml"];
@@ -85,4 +87,19 @@ fn documentation_that_is_not_tested_has_no_example_in_rust() {
             }
         }
     }
+}
+
+/// Each package with its features, as cargo resolves them for these arguments.
+fn features(arguments: &[&str]) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--locked", "--color=never", "--prefix=none", "--format={p} {f}"]).args(arguments);
+    let output = cargo.current_dir(crate::tidy::root()).output().expect("cargo runs");
+    assert!(output.status.success(), "cargo tree: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+#[test]
+fn the_two_commands_of_the_readme_share_one_build() {
+    let twice = &features(&["--edges=no-dev"]) - &features(&["--workspace"]);
+    assert!(twice.is_empty(), "the tests add features to these; enable those in examples/Cargo.toml: {twice:#?}");
 }

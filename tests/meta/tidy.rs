@@ -121,6 +121,7 @@ const OWN_WRITES: &[(&str, &str)] = &[
     ("crates/coracle/src/audit.rs", "rotates a log"),
     ("crates/coracle/src/volumes.rs", "syncs new folders"),
     ("crates/images/src/registry/layer.rs", "learns of a full disk before it reads a download"),
+    ("crates/os/src/disk.rs", "has the system calls of the crate `disk`"),
     ("crates/runtime-docker/src/volume.rs", "switches projected files that the node writes again at its start"),
     ("crates/runtime-wasm/src/compiler/cache.rs", "writes through a checked handle, beside other processes"),
 ];
@@ -131,7 +132,9 @@ fn lasting_files_are_replaced_through_the_crate_that_is_tested_under_power_cuts(
     for path in sources().into_iter().filter(is_checked) {
         let text = read(&path);
         let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-        let is_own = ["fs::rename(", "sync_all", "sync_data"].iter().any(|call| code.contains(call));
+        let is_own = ["fs::rename(", "disk::rename(", "disk::sync_", "sync_all", "sync_data"]
+            .iter()
+            .any(|call| code.contains(call));
         let has_reason = OWN_WRITES.iter().any(|(known, _)| *known == path);
         assert!(!is_own || has_reason, "{path}: use coracle_disk::write_file, or give a reason in OWN_WRITES");
     }
@@ -156,22 +159,23 @@ fn no_file_names_a_place_on_somebodys_machine() {
     );
 }
 
-/// The Wasm runtime has them as a list of its own, because loading compiled code is unsafe where the workspace forbids it.
+/// Two crates have lists of their own, because system calls and loading compiled code are unsafe where the workspace forbids it.
 #[test]
 fn every_crate_takes_the_lints_of_the_workspace() {
-    let own = "crates/runtime-wasm/Cargo.toml";
+    let own = ["crates/os/Cargo.toml", "crates/runtime-wasm/Cargo.toml"];
     let is_member = |path: &String| {
         !["/guests/", "/programs/", "/fuzz/", "/shop/rules/"].iter().any(|folder| path.contains(folder))
     };
     let members = files("toml").into_iter().filter(|path| path.ends_with("/Cargo.toml")).filter(is_member);
-    for path in members.filter(|path| path != own) {
+    for path in members.filter(|path| !own.contains(&path.as_str())) {
         assert!(read(&path).contains("[lints]\nworkspace = true"), "{path} has no lints");
     }
-    let lints = read(own);
     for lint in
         ["missing_debug_implementations = \"warn\"", "unsafe_code = \"deny\"", "undocumented_unsafe_blocks = \"warn\""]
     {
-        assert!(lints.contains(lint), "{own} is without {lint}");
+        for path in own {
+            assert!(read(path).contains(lint), "{path} is without {lint}");
+        }
     }
 }
 
@@ -186,7 +190,9 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
         "crates/disk/clippy.toml",
         "crates/images/clippy.toml",
         "crates/network/clippy.toml",
+        "crates/os/clippy.toml",
         "crates/probe/clippy.toml",
+        "crates/protobuf-build/clippy.toml",
         "crates/runtime-docker/clippy.toml",
         "crates/runtime-function/clippy.toml",
         "crates/runtime-wasm/clippy.toml",

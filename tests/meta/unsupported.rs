@@ -1,4 +1,4 @@
-//! Every message that refuses something as unsupported has its row in `docs/unsupported.md`, and every row has its message.
+//! Every message that refuses something as unsupported has its row in `docs/reference/unsupported.md`, and every row has its message.
 
 use crate::tidy::{files, read};
 
@@ -50,7 +50,7 @@ fn literals_are_found_across_lines_but_not_in_comments_or_tests() {
 
 #[test]
 fn the_messages_about_unsupported_things_equal_their_rows() {
-    let page = read("docs/unsupported.md");
+    let page = read("docs/reference/unsupported.md");
     // A row begins with a part of the message and its file, both as code.
     let rows: Vec<(&str, &str)> = (page.lines().filter_map(|row| row.strip_prefix("| `")?.split_once("` | `")))
         .map(|(part, rest)| (part, rest.split('`').next().unwrap_or_default()))
@@ -63,8 +63,8 @@ fn the_messages_about_unsupported_things_equal_their_rows() {
     }
     let fits = |(part, place): &(&str, &str), (text, file): &(String, String)| place == file && text.contains(part);
     let unlisted: Vec<_> = messages.iter().filter(|message| !rows.iter().any(|row| fits(row, message))).collect();
-    assert!(unlisted.is_empty(), "docs/unsupported.md lacks rows for {unlisted:#?}");
+    assert!(unlisted.is_empty(), "docs/reference/unsupported.md lacks rows for {unlisted:#?}");
     let stale: Vec<_> = rows.iter().filter(|row| !messages.iter().any(|message| fits(row, message))).collect();
-    assert!(stale.is_empty(), "the code lacks the messages of these rows of docs/unsupported.md: {stale:#?}");
+    assert!(stale.is_empty(), "the code lacks the messages of these rows of docs/reference/unsupported.md: {stale:#?}");
     assert!(messages.len() > 30, "the test found only {} messages", messages.len());
 }

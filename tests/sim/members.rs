@@ -156,7 +156,7 @@ fn a_removed_member_is_out_and_the_rest_goes_on() {
 #[test]
 fn a_learner_that_is_removed_while_it_is_away_hears_of_it_when_it_is_back() {
     let mut c = TestCluster::members(3).seed(7).build();
-    let gone = c.join(Wants::Worker);
+    let gone = c.join(Wants::Auto);
     c.advance(secs(10));
     c.crash(gone);
     c.want(gone, Wants::Removed);

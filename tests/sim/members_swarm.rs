@@ -46,3 +46,8 @@ fn members_that_die_stall_and_lose_each_other_stay_one_cluster() {
         assert!(totals.missing().is_empty(), "no run had any {:?}: {totals}", totals.missing());
     }
 }
+
+#[test]
+fn a_read_that_overtakes_the_first_read_of_a_starting_member_sees_the_state() {
+    run(&[135]);
+}

@@ -9,7 +9,7 @@ const POLICY: &str = "validatingadmissionpolicy/small";
 
 /// The example of the documentation.
 fn example() -> &'static str {
-    include_str!("../../docs/policies.md").split("```").nth(1).unwrap().trim_start_matches("yaml")
+    include_str!("../../docs/reference/policies.md").split("```").nth(1).unwrap().trim_start_matches("yaml")
 }
 
 #[test]

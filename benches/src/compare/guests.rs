@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;
 
-use super::{CLIENTS, Side, each, in_turns};
+use super::{CLIENTS, Side, each, side_by_side};
 use crate::network::{backend_with, own_address, requests_to};
 use crate::program::{Node, output};
 use crate::wasm::serving::{NODE_PORTS, at, serve_pod, until_answered};
@@ -27,7 +27,7 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> anyhow::Result<()> 
     let guests = crate::wasm::built(scratch, "benches/guests", "--examples")?.join("examples");
     let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed([own_address()?.to_string()])?;
     let key = PrivateKeyDer::Pkcs8(signing_key.serialize_der().into());
-    #[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
+    #[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -36,7 +36,7 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> anyhow::Result<()> 
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let (secure, plain) = (backend_with(Some(Arc::new(tls).into())).await?, backend_with(None).await?);
 
-    in_turns(report, ROWS, async |program, side| {
+    side_by_side(report, ROWS, async |program, side, both| {
         let dir = tempfile::tempdir()?;
         let node = Node::up(program, dir.path(), &["--memory"]).await?;
         let authority = json!({"metadata": {"name": "authority"}, "data": {"ca.crt": cert.pem()}});
@@ -48,7 +48,8 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> anyhow::Result<()> 
             Side::Baseline => (format!("http://{plain}"), json!({})),
         };
         let mut times = [0.0; ROWS.len()];
-        for ((time, (name, requests, factor)), port) in times.iter_mut().zip(GUESTS).zip(NODE_PORTS) {
+        let ports = NODE_PORTS.skip(side as usize * GUESTS.len());
+        for ((time, (name, requests, factor)), port) in times.iter_mut().zip(GUESTS).zip(ports) {
             let image = format!("example.com/{name}:1");
             output(node.command().args(["image", "import", &image]).arg(guests.join(name).with_extension("wasm")))?;
             let env = json!([{"name": "SERVER", "value": server}, {"name": "TIMES", "value": FETCHES.to_string()}]);
@@ -61,7 +62,7 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> anyhow::Result<()> 
             // Meanwhile the node optimises the guest's code.
             requests_to(at(port), CLIENTS, requests / 2, true).await?;
             node.until_idle().await?;
-            *time = each(&node, requests * factor, requests_to(at(port), CLIENTS, requests, true)).await?;
+            *time = each(&node, both, requests * factor, requests_to(at(port), CLIENTS, requests, true)).await?;
         }
         Ok(times)
     })

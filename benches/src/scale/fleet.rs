@@ -40,8 +40,8 @@ impl Fleet {
         progress(&format!("the nodes run after {:.1?}, in {:.0} MB", began.elapsed(), resident()? / 1e6));
         let api = Api {
             address: cluster.address().context("the cluster listens")?,
-            token: cluster.token().to_owned(),
-            ca_certificate: cluster.ca_certificate().to_owned(),
+            token: cluster.token(),
+            ca_certificate: cluster.ca_certificate(),
         };
         Ok((cluster, Self::new(api)))
     }

@@ -17,9 +17,9 @@ use crate::{Report, Target};
 
 const IMAGE: &str = "example.com/hello:3";
 const CONNECTIONS: usize = 32;
-const REQUESTS: usize = 30_000;
+const REQUESTS: usize = 5_000;
 /// The routes alternate for this many rounds, so that other load affects them alike.
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 20;
 
 /// nginx as one process, so that its processor time is that of one pid.
 struct Nginx(Child);
@@ -70,7 +70,8 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     member.api().json("POST", "/apis/networking.k8s.io/v1/namespaces/default/ingresses", &object).await?;
     until_answered(at(node_port)).await?;
 
-    let mut ways = vec![("the Ingress", ingress, Duration::ZERO)];
+    let mut ways =
+        vec![("the Ingress", ingress, Duration::ZERO), ("the node port alone", at(node_port), Duration::ZERO)];
     let listen = free_address()?;
     let nginx = Nginx::start(directory.path(), listen, at(node_port));
     match &nginx {
@@ -81,7 +82,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         || anyhow::Ok(member.cpu()? + nginx.as_ref().map_or(Ok(Duration::ZERO), |nginx| process_cpu(nginx.0.id()))?);
     for (_, address, _) in &ways {
         until_answered(*address).await?;
-        requests_to(*address, CONNECTIONS, REQUESTS / 4, true).await?;
+        requests_to(*address, CONNECTIONS, REQUESTS, true).await?;
     }
     for _ in 0..ROUNDS {
         for (_, address, used) in &mut ways {
@@ -94,8 +95,10 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         let what = format!("requests to a service of WASI 0.3 for each processor second: {what}");
         report.figure(&what, (ROUNDS * REQUESTS) as f64 / used.as_secs_f64(), "", Target::None);
     }
-    if let [(_, _, ours), (_, _, theirs)] = ways[..] {
+    if let [(_, _, ours), (_, _, alone), (_, _, theirs)] = ways[..] {
         report.figure("  the Ingress beside nginx", theirs.div_duration_f64(ours), "times", Target::AtLeast(1.5));
+        // An Ingress that cost nothing would reach this ratio.
+        report.figure("  the node port alone beside nginx", theirs.div_duration_f64(alone), "times", Target::None);
     }
     Ok(())
 }

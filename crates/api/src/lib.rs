@@ -14,6 +14,7 @@ mod endpoint;
 pub mod events;
 mod fields;
 mod go_json;
+pub mod images;
 pub mod indexes;
 pub mod ingress;
 pub mod interfaces;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
@@ -17,6 +18,12 @@ pub const LOCAL_DRIVER: &str = "local.coracle.dev";
 pub const FOLDER: &str = "coracle.dev/folder";
 /// `status.reason` of a local volume whose folder its node cannot make, find or remove. `status.message` says more.
 pub const FOLDER_FAILED: &str = "FolderFailed";
+/// The annotation of a local volume that has a [`Move`] as JSON. No pod starts with the volume meanwhile. Removing it cancels the move.
+pub const MOVE: &str = "coracle.dev/move";
+/// The annotation of a local volume with the reason why its last move failed. The volume stayed where it was.
+pub const MOVE_FAILED: &str = "coracle.dev/move-failed";
+/// The annotation of a moved volume with its former node, until that node has removed the old folder.
+pub const MOVED_FROM: &str = "coracle.dev/moved-from";
 /// The annotation of a claim with the node that the scheduler chose for its first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The annotation that tells a binding of the control plane from a user's own.
@@ -27,6 +34,20 @@ pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// The provisioner of a class that only groups existing volumes.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+
+/// The order to put a local volume's files on a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Move {
+    /// Tells this order from earlier ones, and names the upload of a restore: 1 to 64 letters and digits.
+    pub id: String,
+    /// The node, which carries out the order.
+    pub to: String,
+    /// Whether the files come from an upload to that node, and not from the volume's present node.
+    pub restores: bool,
+    /// Whether the node may delete pods that no controller replaces.
+    pub force: bool,
+}
 
 /// Attributes that the API server stores beside objects, so that readers need not decode them.
 pub mod attribute {
@@ -131,6 +152,11 @@ impl<'a> PersistentVolume<'a> {
         source.volume_attributes().get("node").filter(|_| source.driver() == LOCAL_DRIVER)
     }
 
+    /// The volume's pending move, if it has a valid one.
+    pub fn pending_move(self) -> Option<Move> {
+        serde_json::from_str(self.metadata().annotations().get(MOVE)?).ok()
+    }
+
     /// Whether `spec.claimRef` means this claim, and not an earlier one of the same name.
     pub fn is_reserved_for(self, claim: PersistentVolumeClaim<'_>) -> bool {
         let (reference, metadata) = (self.spec().claim_ref(), claim.metadata());
@@ -167,6 +193,12 @@ impl<'a> PersistentVolume<'a> {
         }
         patch
     }
+}
+
+/// The `spec.nodeAffinity` of a local volume on this node.
+pub fn affinity_to(node: &str) -> Value {
+    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
+    json!({"required": {"nodeSelectorTerms": [term]}})
 }
 
 /// A stored object with its decoded value.

@@ -1,7 +1,7 @@
 //! The Leases of nodes: `kube-node-lease` shows each node's last heartbeat, though heartbeats are never stored.
 //!
-//! GET and LIST derive them from the heartbeats in memory. A stored Lease with a node's name takes precedence. A watch reports
-//! only stored Leases, or each live node would cause an event every ten seconds. Writes do not see derived Leases.
+//! Reads and watches derive them from the heartbeats in memory. A stored Lease with a node's name takes precedence.
+//! Writes do not see derived Leases.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -16,6 +16,11 @@ use serde_json::json;
 const NAMESPACE: &str = "kube-node-lease";
 /// The kubelet's default lease duration.
 const DURATION_SECONDS: i64 = 40;
+
+/// Whether a list or a watch of a resource in a namespace (`None`: all) includes the nodes' Leases.
+pub(crate) fn are_among(resource: &GroupResource, namespace: Option<&str>) -> bool {
+    *resource == LEASES && namespace.is_none_or(|namespace| namespace == NAMESPACE)
+}
 
 /// The time of each node's last heartbeat, shared between the receiver of heartbeats and the request handlers.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +46,12 @@ impl Heartbeats {
             return None;
         }
         let heard = *self.0.read().unwrap_or_else(PoisonError::into_inner).get(&*key.name)?;
-        let node = view.object(&ObjectKey::new(NODES, "", &key.name))?;
+        Self::lease_of(view, view.object(&ObjectKey::new(NODES, "", &key.name))?, heard)
+    }
+
+    /// The Lease that a Node has after a heartbeat at this time.
+    pub(crate) fn lease_of(view: &View, node: &Object, heard: Timestamp) -> Option<Arc<Object>> {
+        let key = ObjectKey::new(LEASES, NAMESPACE, &node.key().name);
         let (name, metadata) = (&*key.name, node.metadata());
         let uid = metadata.uid.as_ref()?.as_str();
         let mut value = json!({
@@ -60,12 +70,12 @@ impl Heartbeats {
         if let Some(created) = metadata.creation_timestamp {
             value["metadata"]["creationTimestamp"] = json!(created.rfc3339());
         }
-        Some(Arc::new(Object::new(key.clone(), view.revision(), value, Attributes::new())))
+        Some(Arc::new(Object::new(key, view.revision(), value, Attributes::new())))
     }
 
     /// The derived Leases of a resource and namespace (`None`: all), in key order.
     pub(crate) fn leases(&self, view: &View, resource: &GroupResource, namespace: Option<&str>) -> Vec<Arc<Object>> {
-        if *resource != LEASES || namespace.is_some_and(|namespace| namespace != NAMESPACE) {
+        if !are_among(resource, namespace) {
             return Vec::new();
         }
         let keys = view.list(&NODES, None).map(|node| ObjectKey::new(LEASES, NAMESPACE, &node.key().name));

@@ -55,7 +55,7 @@ fn without_resource(run: &Run<'_>) -> Result<Response, Status> {
     if let Some(response) = health::answer(run.options, run.registry, run.request) {
         return response;
     }
-    if let Some(response) = openid::answer(run.options, run.request) {
+    if let Some(response) = openid::answer(run.options, run.view, run.request) {
         return response;
     }
     if run.request.path.starts_with("/openapi/") {

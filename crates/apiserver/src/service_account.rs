@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
 use coracle_api::resources::{NODES, PODS, SECRETS, SERVICE_ACCOUNTS};
 use coracle_api::{GroupResource, Object, ObjectKey, UserInfo};
 use coracle_base::Timestamp;
@@ -17,6 +18,10 @@ pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 /// How long tokens stay valid after their bound object begins to terminate: it may still have work to finish.
 /// A token is also valid this long before its beginning.
 const LEEWAY: Duration = Duration::from_mins(1);
+
+/// The issuer of the tokens in Secrets, which Kubernetes calls legacy tokens, and the prefix of their claims.
+const SECRET_ISSUER: &str = "kubernetes/serviceaccount";
+const SECRET_CLAIM: &str = "kubernetes.io/serviceaccount/";
 
 /// The prefix of the names of ServiceAccounts as users.
 const USER_PREFIX: &str = "system:serviceaccount:";
@@ -54,6 +59,38 @@ pub(crate) fn claims(
     })
 }
 
+/// The claims of the token for a Secret of the type `kubernetes.io/service-account-token`. It is valid while the Secret holds it.
+pub fn claims_for_secret(account: &Object, secret: &Object) -> Value {
+    let ObjectKey { namespace, name, .. } = account.key();
+    json!({
+        "iss": SECRET_ISSUER,
+        // Without an id, a new Secret of the same name would revive a revoked token.
+        "jti": secret.revision().to_string(),
+        format!("{SECRET_CLAIM}namespace"): namespace,
+        format!("{SECRET_CLAIM}secret.name"): secret.key().name,
+        format!("{SECRET_CLAIM}service-account.name"): name,
+        format!("{SECRET_CLAIM}service-account.uid"): account.metadata().uid,
+        "sub": format!("{USER_PREFIX}{namespace}:{name}"),
+    })
+}
+
+fn user_of_secret(claims: &Value, view: &View) -> Result<UserInfo, String> {
+    let claim = |name: &str| claims[format!("{SECRET_CLAIM}{name}")].as_str().unwrap_or_default();
+    let named = |resource, name| {
+        view.object(&ObjectKey::new(resource, claim("namespace"), claim(name)))
+            .filter(|object| !object.is_terminating())
+    };
+    let held = named(SECRETS, "secret.name").and_then(|secret| {
+        let token = BASE64_STANDARD.decode(secret.value(None)["data"]["token"].as_str()?).ok()?;
+        serde_json::from_slice::<Value>(&BASE64_URL_SAFE_NO_PAD.decode(token.split(|byte| *byte == b'.').nth(1)?).ok()?)
+            .ok()
+    });
+    named(SERVICE_ACCOUNTS, "service-account.name")
+        .map(|account| user(claim("namespace"), account, claims))
+        .filter(|user| user.uid == claim("service-account.uid") && held.as_ref() == Some(claims))
+        .ok_or_else(|| "token has been invalidated".into())
+}
+
 fn reference(object: &Object) -> Value {
     let uid = object.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default();
     json!({ "name": object.key().name, "uid": uid })
@@ -71,6 +108,9 @@ pub fn user_of(
     now: Timestamp,
     (issuer, audiences): (&str, &[&str]),
 ) -> Result<(UserInfo, Vec<String>), String> {
+    if claims["iss"] == SECRET_ISSUER && audiences.contains(&issuer) {
+        return Ok((user_of_secret(claims, view)?, vec![issuer.to_owned()]));
+    }
     if claims["iss"] != issuer {
         return Err("the token is of another issuer".into());
     }

@@ -7,7 +7,6 @@ pub(crate) mod scale;
 mod token;
 mod tunnel;
 
-use coracle_api::resources::NODES;
 use coracle_api::{Resource, Status};
 
 use crate::context::Context;
@@ -16,9 +15,9 @@ use crate::request::Verb;
 use crate::step::Step;
 use crate::verb::{get, patch, update};
 
-/// Whether a resource has a subresource. `nodes/proxy` is missing from discovery, and answers that it is not supported.
+/// Whether a resource has a subresource.
 pub(crate) fn exists(resource: &Resource, name: &str) -> bool {
-    resource.subresource(name).is_some() || (resource.group_resource == NODES && name == "proxy")
+    resource.subresource(name).is_some()
 }
 
 /// Whether a subresource has a verb.

@@ -51,6 +51,13 @@ pub enum TunnelSpec {
         /// The part of the log, and its format.
         options: LogOptions,
     },
+    /// A page of a node's metrics.
+    NodeMetrics {
+        /// The node's name.
+        node: String,
+        /// The kubelet's path of the page, such as `/metrics/resource`.
+        path: String,
+    },
     /// A port-forward session of a pod (WebSocket with SPDY inside, or WebSocket channels with `ports`).
     PortForward {
         /// The node that runs it.

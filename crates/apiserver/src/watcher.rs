@@ -5,13 +5,13 @@
 mod custom;
 mod frame;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
-use coracle_api::{Object, Resource, Revision};
+use coracle_api::resources::{CUSTOM_RESOURCE_DEFINITIONS, NODES};
+use coracle_api::{Object, ObjectKey, Resource, Revision};
 use coracle_base::{Instant, Now};
 use coracle_kinds::rules::Rules;
 use coracle_store::{Change, View};
@@ -19,6 +19,7 @@ use coracle_store::{Change, View};
 use self::custom::Converter;
 use crate::answer::Presenter;
 use crate::context::Context;
+use crate::node_lease::{self, Heartbeats};
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
 use crate::webhook::Calls;
@@ -32,6 +33,19 @@ const BYTES_MAX: usize = 1 << 20;
 const BOOKMARK_EVERY: Duration = Duration::from_mins(1);
 /// The last bookmark comes this long before the end.
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
+/// How often a watch looks at the nodes' heartbeats: twice in their usual interval.
+const LEASES_EVERY: Duration = Duration::from_secs(5);
+
+/// The nodes' Leases in a watch. They change without a revision, so the watch compares them with those that it has sent.
+#[derive(Debug)]
+struct NodeLeases {
+    /// Until the first poll: the revision whose Nodes the client knows.
+    resumes: Option<Revision>,
+    heartbeats: Heartbeats,
+    sent: BTreeMap<ObjectKey, Arc<Object>>,
+    unsent: Vec<(&'static str, Arc<Object>)>,
+    due: Instant,
+}
 
 /// Where a watch begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +84,7 @@ pub struct Watcher {
     next_bookmark: Instant,
     columns_sent: bool,
     warnings: Vec<String>,
+    leases: Option<NodeLeases>,
 }
 
 impl Watcher {
@@ -98,6 +113,7 @@ impl Watcher {
             next_bookmark: context.now.mono,
             columns_sent: false,
             warnings: context.warnings.clone(),
+            leases: None,
         };
         watcher.next_bookmark = watcher.bookmark_after(context.now.mono);
         match begin {
@@ -109,7 +125,61 @@ impl Watcher {
                 watcher.initial = Some(taken.cloned().collect());
             }
         }
+        if node_lease::are_among(&watcher.resource.group_resource, watcher.namespace.as_deref()) {
+            let (heartbeats, sent) =
+                (context.heartbeats.clone(), watcher.node_leases(context.heartbeats, context.view));
+            if let Some(initial) = &mut watcher.initial {
+                initial.extend(sent.values().cloned());
+            }
+            let (resumes, due) =
+                (watcher.initial.is_none().then_some(watcher.position), context.now.mono + LEASES_EVERY);
+            watcher.leases = Some(NodeLeases { heartbeats, sent, unsent: Vec::new(), due, resumes });
+        }
         watcher
+    }
+
+    fn node_leases(&self, heartbeats: &Heartbeats, view: &View) -> BTreeMap<ObjectKey, Arc<Object>> {
+        let all = heartbeats.leases(view, &self.resource.group_resource, None).into_iter();
+        all.filter(|lease| self.takes(lease)).map(|lease| (lease.key().clone(), lease)).collect()
+    }
+
+    fn emit_leases(&mut self, view: &View, now: Now, output: &mut Output) {
+        let Some(mut leases) = self.leases.take_if(|_| !output.closed) else { return };
+        match leases.resumes.take().map_or(Ok(Vec::new()), |known| view.changes_after(&NODES, known)) {
+            Ok(missed) => {
+                // Undoing the missed changes gives the Leases that the client has.
+                for change in missed.iter().rev().filter(|change| change.old.is_none() || change.new.is_none()) {
+                    let lease = change.object().and_then(|node| Heartbeats::lease_of(view, node, now.wall));
+                    let Some(lease) = lease.filter(|lease| self.takes(lease)) else { continue };
+                    leases.sent.remove(lease.key());
+                    leases.sent.extend(change.new.is_none().then(|| (lease.key().clone(), lease)));
+                    leases.due = now.mono;
+                }
+            }
+            Err(expired) => {
+                output.closed = true;
+                return output.push(frame::error(&error::expired(&expired)));
+            }
+        }
+        if leases.unsent.is_empty() && now.mono >= leases.due {
+            let mut before = std::mem::replace(&mut leases.sent, self.node_leases(&leases.heartbeats, view));
+            for (key, lease) in &leases.sent {
+                match before.remove(key) {
+                    Some(old) if old.body() == lease.body() => {}
+                    old => leases.unsent.push((old.map_or("ADDED", |_| "MODIFIED"), Arc::clone(lease))),
+                }
+            }
+            leases.unsent.extend(before.into_values().map(|lease| ("DELETED", lease)));
+            leases.due = now.mono + LEASES_EVERY;
+        }
+        while let Some((kind, lease)) = leases.unsent.pop_if(|_| !output.is_full()) {
+            if view.object(lease.key()).is_none() {
+                // A client resumes at the revision of its last event.
+                output.push(self.event(kind, &Object::clone(&lease).at(self.position), now));
+            }
+        }
+        output.full |= !leases.unsent.is_empty();
+        self.leases = Some(leases);
     }
 
     /// The last change in a view that concerns this watch: of its resource, or of a definition. Poll when it has moved.
@@ -146,6 +216,7 @@ impl Watcher {
                 output.full = true;
             } else {
                 self.emit_changes(view, now, &mut output);
+                self.emit_leases(view, now, &mut output);
             }
         }
         if now.mono >= self.deadline {
@@ -160,6 +231,7 @@ impl Watcher {
             self.next_bookmark = self.bookmark_after(now.mono);
         }
         let next = if self.options.bookmarks { self.deadline.min(self.next_bookmark) } else { self.deadline };
+        let next = self.leases.as_ref().map_or(next, |leases| next.min(leases.due));
         let wake_at = if output.full { now.mono } else { next };
         WatchPoll { frames: output.frames, closed: output.closed, wake_at: (!output.closed).then_some(wake_at) }
     }

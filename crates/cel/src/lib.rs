@@ -2,7 +2,7 @@
 //!
 //! An [`Env`] declares variables and compiles an expression into a [`Program`]. The program runs over `serde_json` values and
 //! does not copy them. The same inputs give the same result and the same cost: a loop visits a map in the order of its keys.
-//! This crate knows no store and no request. `docs/cel.md` lists the functions and the limits.
+//! This crate knows no store and no request. `docs/reference/cel.md` lists the functions and the limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,6 +3,7 @@
 pub(crate) mod envtest;
 mod everyday;
 mod manifests;
+mod volume;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -11,6 +12,7 @@ use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
 pub(crate) use everyday::{Background, Call, Output, Run, Service, Shell, Status, Why};
 pub(crate) use manifests::{Apply, Credentials, Files};
+pub(crate) use volume::{Claim, Volume};
 
 /// Kubernetes light enough to embed: a cluster in one binary, with WebAssembly pods.
 #[derive(Debug, Parser)]
@@ -86,12 +88,15 @@ pub(crate) enum Command {
     Settings(Settings),
     /// Point the kubeconfig at a member of the cluster
     Kubeconfig(Kubeconfig),
-    /// Give other users access
+    /// Give other users access, or revoke it
     User(User),
-    /// Rotate the key that encrypts the cluster's data
+    /// Replace the cluster's keys, or the key that encrypts its data
     Keys(Keys),
     /// Back up and restore a cluster
     Snapshot(Snapshot),
+    /// Move the files of a claim to another node, or restore them from a backup
+    #[command(subcommand)]
+    Volume(Volume),
     /// Start a new cluster from a survivor after the majority is lost
     Recover(Recover),
     /// Print the log of a container, earlier instances included
@@ -107,6 +112,7 @@ pub(crate) enum Command {
     StandIn(envtest::StandIn),
     /// The privileged helper that changes the host's network when `up` may not
     #[command(hide = true)]
+    #[cfg(target_os = "linux")]
     HostNetworkHelper,
 }
 
@@ -193,6 +199,9 @@ pub(crate) struct Up {
     pub(crate) which: Which,
 }
 
+/// Why macOS and Windows run no containers, and what does.
+pub(crate) const NO_CONTAINERS: &str = "Containers need a member on Linux, beside its Docker Engine: instead of Docker Desktop, run one inside WSL 2, Lima or Colima.";
+
 /// Where containers run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Docker {
@@ -211,6 +220,7 @@ impl std::str::FromStr for Docker {
         match text {
             "auto" => Ok(Self::Auto),
             "off" => Ok(Self::Off),
+            _ if !cfg!(target_os = "linux") => Err(NO_CONTAINERS.into()),
             path => match path.strip_prefix("unix://").unwrap_or(path) {
                 path if path.starts_with('/') => Ok(Self::At(path.into())),
                 _ => Err("expected `auto`, `off`, or the absolute path of a socket".into()),
@@ -223,7 +233,7 @@ impl std::str::FromStr for Docker {
 #[derive(Clone, Debug, ClapArgs)]
 #[command(next_help_heading = "Network")]
 pub(crate) struct Network {
-    /// Route this machine and its containers to the addresses of Services and pods. `auto` installs one nftables table and two routes
+    /// Route this machine and its containers to the addresses of Services and pods. `auto` installs one nftables table, two iptables rules and two routes
     /// while the cluster runs. It needs Linux, and root or Docker Engine
     #[arg(long = "host-network", value_name = "WHEN", value_enum, default_value_t = HostNetwork::Auto)]
     pub(crate) host: HostNetwork,
@@ -296,7 +306,7 @@ pub(crate) struct Join {
     /// Read the token from this file, so that `ps` does not show it; - is the standard input
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Join without a vote; the member still runs pods and answers requests
+    /// Only run pods: the machine gets no vote, none of the cluster's keys, and only its own pods' Secrets
     #[arg(long)]
     pub(crate) worker: bool,
     /// The address for the API and for other members; by default that of the last start, or 0.0.0.0:6443
@@ -351,6 +361,9 @@ pub(crate) enum TokenCommand {
         /// How many machines may join with the token; by default any number
         #[arg(long, value_name = "N")]
         uses: Option<u64>,
+        /// Admit only machines that join with --worker
+        #[arg(long)]
+        worker: bool,
         /// A note on the token's purpose
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
@@ -471,7 +484,7 @@ pub(crate) struct Image {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// Import an image into the node: a WebAssembly module or component, a Spin application, or an archive of `docker save`
+    /// Import an image for all nodes: a WebAssembly module or component, a Spin application, or an archive of `docker save`
     Import {
         /// The name that pods use
         name: String,
@@ -560,6 +573,13 @@ pub(crate) struct User {
 pub(crate) enum UserCommand {
     /// Write a kubeconfig with a client certificate for a user
     Add(UserAdd),
+    /// Revoke all certificates of a user; a later `user add` gives a valid one
+    Revoke {
+        /// The user's name, exactly as the certificates have it
+        name: String,
+        #[command(flatten)]
+        which: Which,
+    },
 }
 
 #[derive(Debug, ClapArgs)]
@@ -590,6 +610,17 @@ pub(crate) struct Keys {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeysCommand {
+    /// Replace the authorities, the key of ServiceAccounts and all tokens of the running cluster
+    ///
+    /// Run this after you have removed a lost machine. Every user's certificate and every token ends at once. Pods keep running and get
+    /// new tokens, and each member rewrites its own kubeconfig.
+    Replace {
+        /// Do not ask
+        #[arg(short = 'y', long, help_heading = None::<&str>)]
+        yes: bool,
+        #[command(flatten)]
+        which: Which,
+    },
     /// Encrypt the data of a stopped cluster with a new key
     Rotate {
         /// The cluster's data directory
@@ -611,12 +642,17 @@ pub(crate) enum SnapshotCommand {
     /// The file holds every object, Secrets included, and the cluster's own keys. A passphrase encrypts it, or else the cluster's data
     /// key, which `up` keeps in the configuration directory (`coracle/keys`). A restore needs that key or the passphrase.
     /// Keep a copy of the key apart from the backup.
+    ///
+    /// The file also holds the imported images and the files of local volumes. The command fails if it lacks one, and keeps the file.
     Save {
         /// The file to write
         file: PathBuf,
         /// Encrypt the backup with the passphrase in this file instead of the cluster's data key
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
+        /// Leave out the images and the files of volumes
+        #[arg(long)]
+        state_only: bool,
         #[command(flatten)]
         which: Which,
     },
@@ -671,7 +707,7 @@ pub(crate) struct Recover {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Logs {
-    /// The pod
+    /// The pod, or KIND/NAME of a workload or a Service for its pod with the most restarts
     pub(crate) pod: String,
     /// The container, if the pod has several
     #[arg(short, long)]

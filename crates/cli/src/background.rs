@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use coracle_os::{private, process};
 
 use crate::manifest::fingerprint;
 use crate::terminal::{interrupted, say};
@@ -20,9 +21,7 @@ pub(crate) const IN_MEMORY: &str = "/memory";
 /// How often the file is read during the start.
 const INTERVAL: Duration = Duration::from_millis(25);
 /// The member empties its output file at this size, and checks the size so often.
-#[cfg(unix)]
-const OUTPUT_BYTES_MAX: i64 = 16 << 20;
-#[cfg(unix)]
+const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 const SIZE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Runs `up` or `join` in a process that outlives this one. `arguments` has `--detach`; `owner` tells this cluster's output from others.
@@ -33,7 +32,7 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
     let stream = || output.as_ref().map_or_else(|| Ok(Stdio::null()), |file| file.try_clone().map(Stdio::from));
     let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
     command.args(arguments).arg("--unattended").stdin(input).stdout(stream()?).stderr(stream()?);
-    let mut child = command.spawn().context("cannot start the background process")?;
+    let mut child = process::spawn_detached(&mut command).context("cannot start the background process")?;
     let (mut line, mut failure) = (String::new(), None);
     let mut stop = std::pin::pin!(interrupted());
     loop {
@@ -89,37 +88,38 @@ pub(crate) fn output_folder() -> Result<PathBuf> {
 }
 
 /// The file is outside the data directory, which only a successful start creates.
-fn output_path(owner: &Path) -> Result<PathBuf> {
+pub(crate) fn output_path(owner: &Path) -> Result<PathBuf> {
     Ok(output_folder()?.join(fingerprint(std::path::absolute(owner)?.as_os_str().as_encoded_bytes()) + ".log"))
 }
 
 /// The file for appending, and a reader at its end. The output has a join token, so the file is private.
-fn open(path: &Path) -> std::io::Result<(File, BufReader<File>)> {
+pub(crate) fn open(path: &Path) -> std::io::Result<(File, BufReader<File>)> {
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    let mut options = OpenOptions::new();
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let output = options.create(true).append(true).open(path)?;
+    // Otherwise the member would empty the file behind the reader.
+    bound(path);
+    let output = private::open(OpenOptions::new().append(true), path)?;
     let mut reader = BufReader::new(File::open(path)?);
     reader.seek(SeekFrom::End(0))?;
     Ok((output, reader))
 }
 
-/// The part of the process in the background: it leaves the terminal's session, and bounds its output while the member runs.
-pub(crate) async fn run(member: impl Future<Output = Result<()>>) -> Result<()> {
-    #[cfg(unix)]
-    {
-        rustix::process::setsid().context("cannot leave the terminal's session")?;
-        let mut member = std::pin::pin!(member);
-        loop {
-            if let Ok(result) = tokio::time::timeout(SIZE_INTERVAL, member.as_mut()).await {
-                return result;
-            }
-            if rustix::fs::fstat(std::io::stdout()).is_ok_and(|file| file.st_size > OUTPUT_BYTES_MAX) {
-                let _ = rustix::fs::ftruncate(std::io::stdout(), 0);
-            }
+/// Runs a member without a terminal, and bounds its output file meanwhile. Under systemd it has no such file.
+pub(crate) async fn run(owner: &Path, member: impl Future<Output = Result<()>>) -> Result<()> {
+    let mut member = std::pin::pin!(member);
+    loop {
+        // The first look comes before the start, because a service may fail at every start.
+        if let Ok(path) = output_path(owner) {
+            bound(&path);
+        }
+        if let Ok(result) = tokio::time::timeout(SIZE_INTERVAL, member.as_mut()).await {
+            return result;
         }
     }
-    #[cfg(not(unix))]
-    member.await
+}
+
+/// Empties an output file that is too large. It goes by the path, because Windows cuts no file through a handle for appending.
+fn bound(path: &Path) {
+    if path.metadata().is_ok_and(|file| file.len() > OUTPUT_BYTES_MAX) {
+        let _ = OpenOptions::new().write(true).truncate(true).open(path);
+    }
 }

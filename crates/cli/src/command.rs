@@ -32,6 +32,7 @@ mod status;
 mod token;
 mod up;
 mod user;
+mod volume;
 mod why;
 
 pub(crate) async fn run(args: Args) -> Result<()> {
@@ -57,7 +58,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
                 if join.token_file.as_deref() == Some(Path::new("-")) { Stdio::inherit() } else { Stdio::null() };
             member(join.background, join.which.data_dir.clone(), input, Box::pin(join::run(join))).await
         }
-        Command::Keys(keys) => keys::run(keys.command),
+        Command::Keys(keys) => keys::run(keys.command).await,
         Command::Kubeconfig(kubeconfig) => kubeconfig::run(kubeconfig).await,
         Command::Kv(kv) => kv::run(kv).await,
         Command::Logs(logs) => logs::run(logs).await,
@@ -74,8 +75,10 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::Names { words } => completion::names(&words).await,
         Command::Settings(settings) => settings::run(settings).await,
         Command::Snapshot(snapshot) => snapshot::run(snapshot.command).await,
+        Command::Volume(volume) => volume::run(volume).await,
         Command::Token(token) => token::run(token.command).await,
         Command::User(user) => user::run(user.command).await,
+        #[cfg(target_os = "linux")]
         Command::HostNetworkHelper => coracle::program::help_host_network().await.context("the network helper failed"),
     }
 }
@@ -87,12 +90,15 @@ async fn member(
     input: Stdio,
     member: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    match how {
-        Background { detach: false, .. } => member.await,
-        Background { unattended: true, .. } => background::run(member).await,
-        Background { .. } => {
-            let owner = owner.map_or_else(connection::default_data_dir, Ok)?;
-            background::start(std::env::args_os().skip(1).collect(), &owner, input).await
-        }
+    if !how.detach && !how.unattended {
+        return member.await;
     }
+    let owner = owner.map_or_else(connection::default_data_dir, Ok)?;
+    if !how.unattended {
+        return background::start(std::env::args_os().skip(1).collect(), &owner, input).await;
+    }
+    if how.detach {
+        coracle_os::process::leave_terminal().context("cannot leave the terminal's session")?;
+    }
+    background::run(&owner, member).await
 }

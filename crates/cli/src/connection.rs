@@ -41,7 +41,7 @@ pub(crate) fn default_data_dir() -> Result<PathBuf> {
     let of_root = caller::home_of_root()
         .map(|home| home.join(if MACOS { "Library/Application Support" } else { ".local/share" }));
     let folder =
-        of_root.or_else(dirs::data_dir).context("this user has no data directory; name one with --data-dir")?;
+        of_root.or_else(dirs::data_local_dir).context("this user has no data directory; name one with --data-dir")?;
     Ok(folder.join("coracle"))
 }
 
@@ -49,7 +49,9 @@ pub(crate) fn default_data_dir() -> Result<PathBuf> {
 pub(crate) fn key_dir() -> Option<PathBuf> {
     let of_root =
         caller::home_of_root().map(|home| home.join(if MACOS { "Library/Application Support" } else { ".config" }));
-    Some(of_root.or_else(dirs::config_dir)?.join("coracle/keys"))
+    // macOS and Windows have one folder for settings and data, so `coracle/keys` would be inside the data directory.
+    let name = if cfg!(target_os = "linux") { "coracle/keys" } else { "coracle-keys" };
+    Some(of_root.or_else(dirs::config_local_dir)?.join(name))
 }
 
 /// How to reach the member that runs on a data directory.

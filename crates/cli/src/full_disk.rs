@@ -7,20 +7,13 @@ use anyhow::Result;
 use crate::terminal::note;
 
 /// A disk with fewer free bytes counts as full. The log refuses writes only below this.
-#[cfg(unix)]
 const FREE_BYTES_MIN: u64 = 1 << 20;
 
 /// Whether the disk of a path is full. The path need not exist.
-#[cfg(unix)]
 pub(crate) fn is_full(path: &Path) -> bool {
     let Ok(path) = std::path::absolute(path) else { return false };
-    let found = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
-    found.is_some_and(|disk| disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN)
-}
-
-#[cfg(not(unix))]
-pub(crate) fn is_full(_path: &Path) -> bool {
-    false
+    let found = path.ancestors().find_map(|path| coracle_os::disk::space(path).ok());
+    found.is_some_and(|disk| disk.bytes.capacity > 0 && disk.bytes.available < FREE_BYTES_MIN)
 }
 
 /// Turns a failure into a note if the disk of `path` is full. `consequence` is a sentence for the user.

@@ -13,7 +13,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Programs", &["run", "apply", "delete", "image", "call", "kv"]),
     ("Look", &["status", "why", "logs", "dashboard"]),
     ("Several machines", &["join", "token", "members", "settings"]),
-    ("Access and data", &["kubeconfig", "credentials", "user", "snapshot", "recover", "keys"]),
+    ("Access and data", &["kubeconfig", "credentials", "user", "snapshot", "volume", "recover", "keys"]),
     ("More", &[]),
 ];
 
@@ -34,7 +34,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("apply -f shop.yaml --wait", "Apply a file, and wait until its objects are ready"),
     ("delete -f shop.yaml", "Delete the objects of a file"),
     ("credentials --service-account shop/deployer", "Print a token with one account's rights"),
-    ("image import hello:1 hello.wasm", "Give this machine's node an image"),
+    ("image import hello:1 hello.wasm", "Give the cluster an image"),
     ("call service/pricing 'quote(\"A7\",3)'", "Call a function of a component"),
     ("kv list -n shop", "List the buckets of a namespace"),
     ("kv get deployment.web:default visits", "Print a value that a Deployment has stored"),
@@ -47,9 +47,13 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("kubeconfig --server laptop", "Point kubectl at another member"),
     ("user add jane --group developers", "Write jane.kubeconfig"),
     ("user add joe --namespace shop", "Give joe a namespace"),
+    ("user revoke jane", "End jane's certificates"),
+    ("keys replace", "Lock out a lost machine after its removal"),
     ("envtest bin/coracle", "Make the folder for an operator's Go tests"),
     ("envtest bin/coracle --controllers --fake-nodes 2", "Let Deployments become ready in those tests"),
     ("snapshot save monday.backup", "Back up the running cluster"),
+    ("volume move data --to laptop", "Move a claim to another node"),
+    ("volume restore data --from monday.backup", "Restore one claim"),
 ];
 
 /// The whole command line.

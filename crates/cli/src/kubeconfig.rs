@@ -13,6 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle::api::yaml;
 use coracle_disk::NewFile;
+use coracle_os::process::is_running;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -85,14 +86,14 @@ struct Process {
 
 /// Identifies this boot of this machine, and the namespaces in which process ids and loopback addresses have their meaning.
 fn host() -> String {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| {
-        // Other systems have no such file.
-        let name = std::process::Command::new("hostname").output();
-        name.map(|name| String::from_utf8_lossy(&name.stdout).into_owned()).unwrap_or_default()
-    });
+    let names = coracle_os::machine::names();
+    if names.boot_id.is_empty() {
+        // Other systems name no boot, and a laptop's host name may change with its network.
+        return format!("machine={}", if names.machine_id.is_empty() { names.host } else { names.machine_id });
+    }
     let [network, processes] =
         ["net", "pid"].map(|kind| fs::read_link(format!("/proc/self/ns/{kind}")).unwrap_or_default());
-    format!("boot={},{},{}", boot.trim(), network.display(), processes.display())
+    format!("boot={},{},{}", names.boot_id, network.display(), processes.display())
 }
 
 /// A context of Coracle.
@@ -115,22 +116,6 @@ impl Context {
     pub(crate) fn running_here(&self) -> Option<Entry> {
         let process = self.process.as_ref().filter(|process| self.is_from_here() && is_running(process.pid))?;
         Some(Entry { server: process.servers.first()?.clone(), servers: process.servers.clone(), ..self.entry.clone() })
-    }
-}
-
-/// Whether a process of this machine runs. Where that cannot be told, it counts as running.
-fn is_running(pid: u32) -> bool {
-    #[cfg(unix)]
-    {
-        use rustix::io::Errno;
-        use rustix::process::{Pid, test_kill_process};
-        let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return false };
-        test_kill_process(pid) != Err(Errno::SRCH)
-    }
-    #[cfg(not(unix))]
-    {
-        let _ = pid;
-        true
     }
 }
 
@@ -158,7 +143,7 @@ pub(crate) struct Entry {
     pub(crate) server: String,
     /// The authority's certificate, PEM.
     pub(crate) ca_certificate: String,
-    /// The administrator's token.
+    /// One member's token of the administrator.
     pub(crate) token: String,
     /// Every server of the cluster, where there are several: the same credentials work for all.
     pub(crate) servers: Vec<String>,

@@ -47,6 +47,7 @@ pub fn run_at(feature_level: u32) -> ExitCode {
     terminal::log(args.log_format);
     allow_all_files();
     let mut threads = match args.command {
+        #[cfg(target_os = "linux")]
         args::Command::HostNetworkHelper => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
@@ -71,6 +72,10 @@ fn allow_all_files() {
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
         limit.current = limit.maximum;
+        // macOS has no hard limit by default, and may refuse a soft one above `OPEN_MAX` (its `setrlimit(2)`).
+        if cfg!(target_os = "macos") && setrlimit(Resource::Nofile, limit).is_err() {
+            limit.current = getrlimit(Resource::Nofile).current.max(Some(10_240));
+        }
         if let Err(error) = setrlimit(Resource::Nofile, limit) {
             tracing::warn!(%error, "cannot raise the limit of open files");
         }

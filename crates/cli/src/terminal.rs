@@ -61,7 +61,7 @@ pub(crate) fn paint(tone: Tone, text: &str) -> String {
     format!("{style}{text}{style:#}")
 }
 
-/// Ctrl-C or SIGTERM.
+/// Ctrl-C, SIGTERM, or the end of Windows' console.
 pub(crate) async fn interrupted() {
     #[cfg(unix)]
     let terminated = async {
@@ -70,8 +70,13 @@ pub(crate) async fn interrupted() {
             Err(_) => std::future::pending().await,
         }
     };
-    #[cfg(not(unix))]
-    let terminated = std::future::pending::<()>();
+    #[cfg(windows)]
+    let terminated = async {
+        match tokio::signal::windows::ctrl_close() {
+            Ok(mut signal) => drop(signal.recv().await),
+            Err(_) => std::future::pending().await,
+        }
+    };
     tokio::select! {
         _ = tokio::signal::ctrl_c() => {}
         () = terminated => {}
@@ -103,6 +108,7 @@ pub(crate) fn is_lively() -> bool {
         && std::io::stderr().is_terminal()
         && !no_color
         && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
+        && coracle_os::process::enable_escapes()
 }
 
 /// Asks a question that is answered with yes or no; without a terminal the answer is no.

@@ -1,16 +1,20 @@
 //! The objects that pods need in every namespace: the ServiceAccount `default` and the cluster's root certificate.
 
 use coracle_api::resources::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS};
+use coracle_api::settings::{CLUSTERS, NAME};
 use coracle_api::typed::ConfigMap;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::object::{patch, read};
 use crate::{Action, Context, Controller, Outcome, Watch};
 
 const DEFAULT: &str = "default";
 const ROOT_CA: &str = "kube-root-ca.crt";
+/// The ConfigMap from which aggregated API servers learn the authorities of their clients.
+const AUTHENTICATION: &str = "extension-apiserver-authentication";
+const SYSTEM: &str = "kube-system";
 const DESCRIPTION: &str = "kubernetes.io/description";
 /// The ConfigMap's description, in Kubernetes' words.
 const ABOUT: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as \
@@ -42,14 +46,14 @@ impl Controller for ServiceAccountController {
     }
 }
 
-/// Keeps the ConfigMap `kube-root-ca.crt` in every namespace.
+/// Keeps the ConfigMap `kube-root-ca.crt` in every namespace. After a replacement of the keys it also updates [`AUTHENTICATION`].
 #[derive(Debug)]
 pub(crate) struct RootCaPublisher {
     certificate: String,
 }
 
 impl RootCaPublisher {
-    /// Publishes this certificate (PEM).
+    /// Publishes this certificate (PEM), until the cluster's record has another.
     pub(crate) fn new(certificate: impl Into<String>) -> Self {
         Self { certificate: certificate.into() }
     }
@@ -62,35 +66,80 @@ impl Controller for RootCaPublisher {
 
     fn watches(&self) -> Vec<Watch> {
         let namespace = |view: &View, object: &Object| namespace_of(view, object, ROOT_CA);
-        vec![Watch::own(NAMESPACES), Watch::of(CONFIG_MAPS, namespace)]
+        let system = |view: &View, object: &Object| {
+            let mut keys = namespace_of(view, object, AUTHENTICATION);
+            keys.retain(|_| !current_keys(view).is_null());
+            keys
+        };
+        let all = |view: &View, record: &Object| {
+            if &*record.key().name != NAME || public_keys(record).is_null() {
+                return Vec::new();
+            }
+            view.list(&NAMESPACES, None).map(|namespace| namespace.key().clone()).collect()
+        };
+        vec![
+            Watch::own(NAMESPACES),
+            Watch::of(CONFIG_MAPS, namespace),
+            Watch::of_metadata(CONFIG_MAPS, system),
+            Watch::of(CLUSTERS, all).when(|old, new| public_keys(old) != public_keys(new)),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         if !is_open(context.view, key) {
             return Outcome::default();
         }
-        let map = ObjectKey::new(CONFIG_MAPS, &key.name, ROOT_CA);
-        let data = json!({"ca.crt": self.certificate});
-        let Some((object, value)) = read(context.view, &map) else {
-            let object = json!({
-                "kind": "ConfigMap",
-                "apiVersion": "v1",
-                "metadata": {"name": ROOT_CA, "namespace": &*key.name, "annotations": {DESCRIPTION: ABOUT}},
-                "data": data,
-            });
-            return vec![Action::Create { key: map, object }].into();
-        };
-        let stored = ConfigMap(&value);
-        if *stored.data().json() == data && stored.metadata().annotations().get(DESCRIPTION) == Some(ABOUT) {
-            return Outcome::default();
+        let keys = current_keys(context.view);
+        let mut actions =
+            Vec::from_iter(root_ca(context.view, key, keys["authority"].as_str().unwrap_or(&self.certificate)));
+        if &*key.name == SYSTEM && !keys.is_null() {
+            actions.extend(authentication(context.view, &keys));
         }
-        // The controller removes keys that other writers added.
-        let mut wanted = data;
-        for (name, _) in stored.data().entries().filter(|(name, _)| *name != "ca.crt") {
-            wanted[name] = serde_json::Value::Null;
-        }
-        vec![patch(&object, None, json!({"metadata": {"annotations": {DESCRIPTION: ABOUT}}, "data": wanted}))].into()
+        actions.into()
     }
+}
+
+/// The write that gives aggregated API servers the authorities of these public keys.
+fn authentication(view: &View, keys: &Value) -> Option<Action> {
+    let (object, stored) = read(view, &ObjectKey::new(CONFIG_MAPS, SYSTEM, AUTHENTICATION))?;
+    let data =
+        json!({"client-ca-file": keys["authority"], "requestheader-client-ca-file": keys["frontProxyAuthority"]});
+    let differs = data.as_object()?.iter().any(|(name, wanted)| stored["data"][name] != *wanted);
+    differs.then(|| patch(&object, None, json!({"data": data})))
+}
+
+/// The write that gives a namespace this certificate.
+fn root_ca(view: &View, key: &ObjectKey, certificate: &str) -> Option<Action> {
+    let map = ObjectKey::new(CONFIG_MAPS, &key.name, ROOT_CA);
+    let data = json!({"ca.crt": certificate});
+    let Some((object, value)) = read(view, &map) else {
+        let object = json!({
+            "kind": "ConfigMap",
+            "apiVersion": "v1",
+            "metadata": {"name": ROOT_CA, "namespace": &*key.name, "annotations": {DESCRIPTION: ABOUT}},
+            "data": data,
+        });
+        return Some(Action::Create { key: map, object });
+    };
+    let stored = ConfigMap(&value);
+    if *stored.data().json() == data && stored.metadata().annotations().get(DESCRIPTION) == Some(ABOUT) {
+        return None;
+    }
+    // The controller removes keys that other writers added.
+    let mut wanted = data;
+    for (name, _) in stored.data().entries().filter(|(name, _)| *name != "ca.crt") {
+        wanted[name] = Value::Null;
+    }
+    Some(patch(&object, None, json!({"metadata": {"annotations": {DESCRIPTION: ABOUT}}, "data": wanted})))
+}
+
+/// The public keys in the cluster's record; null until their first replacement.
+fn public_keys(record: &Object) -> Value {
+    record.value(None)["spec"]["publicKeys"].clone()
+}
+
+fn current_keys(view: &View) -> Value {
+    view.object(&ObjectKey::new(CLUSTERS, "", NAME)).map_or(Value::Null, |record| public_keys(record))
 }
 
 fn namespace_of(_: &View, object: &Object, name: &str) -> Vec<ObjectKey> {

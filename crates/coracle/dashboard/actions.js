@@ -7,6 +7,7 @@ import { WORKLOADS } from './kinds.js';
 export const actions = (subject) => [
   subject.kind.scales && h('button', { 'aria-keyshortcuts': 's', onclick: () => scale(subject) }, 'Scale'),
   WORKLOADS.includes(subject.kind.id) && h('button', { 'aria-keyshortcuts': 'r', onclick: () => restart(subject) }, 'Restart'),
+  subject.kind.id === 'pods' && h('button', { onclick: () => remove(subject) }, 'Delete'),
 ];
 
 const patch = (path, spec) => request(path, { method: 'PATCH', query: { fieldManager: 'coracle-dashboard' }, body: { spec } });
@@ -25,5 +26,15 @@ function restart({ object, path }) {
     if (object.spec.paused) throw new Error('The rollout is paused. Run kubectl rollout resume first.');
     const annotations = { 'kubectl.kubernetes.io/restartedAt': new Date().toISOString() };
     await patch(path, { template: { metadata: { annotations } } });
+  });
+}
+
+/** The uid spares a new pod of the same name. */
+function remove({ object: { metadata: { name, uid, ownerReferences } }, path }) {
+  const owner = ownerReferences?.find(({ controller }) => controller);
+  const effect = quiet(owner ? `The ${owner.kind} ${owner.name} makes a new pod if it needs one.` : 'No controller replaces this pod.');
+  dialog(`Delete ${name}`, effect, 'Delete', async () => {
+    await request(path, { method: 'DELETE', body: { preconditions: { uid } } });
+    location.hash = '#/pods';
   });
 }

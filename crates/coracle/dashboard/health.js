@@ -11,9 +11,17 @@ const DOTS_MAX = 120;
 const condition = (object, type) => object.status?.conditions?.find((found) => found.type === type)?.status;
 const state = (tone, text) => ({ tone, text });
 
+/** The members that do not answer. Their nodes and pods stay ready in the API for the node's grace period. */
+let away = new Set();
+
+export function setMembers(members) {
+  away = new Set(members?.items.filter(({ role }) => role === 'Away').map(({ name }) => name));
+}
+
 function pod(object, cells) {
   const text = cells[POD_STATUS];
   if (object.metadata.deletionTimestamp || object.status.phase === 'Succeeded') return state('off', text);
+  if (away.has(object.spec.nodeName) && object.status.phase !== 'Failed') return state('bad', 'Node lost');
   if (condition(object, 'Ready') === 'True') return state('good', text);
   if (condition(object, 'PodScheduled') === 'False' && text === 'Pending') return state('bad', 'Unschedulable');
   if (text === 'Running') return state('wait', 'Not ready');
@@ -32,6 +40,7 @@ function workload(object) {
 }
 
 function node(object) {
+  if (away.has(object.metadata.name)) return state('bad', 'Silent');
   if (condition(object, 'Ready') !== 'True') return state('bad', 'Not ready');
   return object.spec.unschedulable ? state('wait', 'Cordoned') : state('good', 'Ready');
 }

@@ -4,6 +4,7 @@
 import { session, signIn, signOut } from './api.js';
 import { h, quiet, update } from './dom.js';
 import { eventsPage } from './events.js';
+import { setMembers } from './health.js';
 import { onKey, showKeys } from './keyboard.js';
 import { WORKLOADS, discover, kinds } from './kinds.js';
 import { kindsPage, listPage } from './list.js';
@@ -88,6 +89,15 @@ function namespaceChooser() {
   });
 }
 
+/** The question names a namespace without pods, so that the server examines none. */
+function followMembers() {
+  const status = frame.poll('/coracle/v1/status', { namespace: 'kube-public' });
+  frame.onChange(() => {
+    setMembers(status.value?.members);
+    view?.changed();
+  });
+}
+
 function footer() {
   const { theme } = document.documentElement.dataset;
   const nextTheme = () => {
@@ -130,6 +140,7 @@ async function navigate() {
   else if (route()[0] === 'kinds') discover().then(() => view.changed(), () => {});
   if (!frame) {
     frame = new Scope();
+    followMembers();
     const header = h('header', {}, h('a.brand', { href: '#/' }, logo(), 'Coracle'), navigation, namespaceChooser());
     document.body.replaceChildren(header, offline, main, frame.show(h('footer'), footer));
   }

@@ -21,6 +21,7 @@ const TABS = [
   { title: 'Events', key: 'e', draw: eventsTab },
   { title: 'YAML', key: 'y', draw: yamlTab },
 ];
+const METRICS = '/apis/metrics.k8s.io/v1beta1';
 /** A longer document stays plain text: two elements for each line would make it slow. */
 const COLOURED_LINES_MAX = 3000;
 
@@ -73,8 +74,9 @@ function summaryTab(scope, subject) {
   const selectors = podSelectors(subject);
   const pods = selectors && scope.watch('pods', namespace, selectors);
   const calls = subject.kind.id === 'services' && callMap(scope, namespace, subject.collection, pods ?? { rows: [] });
+  const metrics = ['pods', 'nodes'].includes(subject.kind.id) && scope.poll(subject.path.replace('/api/v1', METRICS), {});
   return scope.show(h('div'), () => [
-    facts(subject),
+    facts(subject, metrics.value),
     calls && section('Calls', calls()),
     pods && section('Pods', table(pods, { showsNamespace: !namespace })),
     subject.kind.id === 'pods' && section('Containers', containers(subject.object)),
@@ -82,11 +84,18 @@ function summaryTab(scope, subject) {
   ]);
 }
 
-function facts({ collection, cells, object: { metadata } }) {
+/** The figures of `kubectl top`. The server writes nanocores and KiB. */
+function usage(metrics) {
+  const sum = (name) => (metrics.containers ?? [metrics]).reduce((total, part) => total + parseInt(part.usage[name], 10), 0);
+  return [['Processor', `${Math.ceil(sum('cpu') / 1e6)}m`], ['Memory', `${(sum('memory') / 1024).toFixed(1)} MiB`]];
+}
+
+function facts({ collection, cells, object: { metadata } }, metrics) {
   const fact = (name, value, selector = 'div') => h(selector, {}, h('dt', {}, name), h('dd', {}, value));
   const value = (name, cell) => (name === 'Node' ? h('a', { href: href('nodes', { name: cell }) }, cell) : cellText(cell));
   return h('dl.card.facts', {},
     columnsOf(collection).filter(({ at }) => !isBlank(cells[at])).map(({ name, at }) => fact(name, value(name, cells[at]))),
+    metrics && usage(metrics).map((pair) => fact(...pair)),
     fact('Age', age(metadata.creationTimestamp)),
     metadata.ownerReferences?.map((owner) => fact('Owner', reference(owner, metadata.namespace))),
     metadata.labels && fact('Labels', pairs(metadata.labels).map((label) => h('span.chip', {}, label)), 'div.labels'));

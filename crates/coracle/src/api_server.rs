@@ -6,18 +6,25 @@ use coracle_api::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
 use coracle_api::{Request, Response, Status};
 use coracle_apiserver::{Callout, Heartbeats, ServerOptions, TunnelSpec};
 use coracle_base::Rng;
-use coracle_engine::{Answer, Published, RequestHandler, Step, Waited};
+use coracle_engine::worker::{Call, is_own_pod};
+use coracle_engine::{Answer, Published, RequestHandler, Step, Wait, Waited};
 use coracle_network::DataPlane;
 use coracle_network::traffic::ServiceTraffic;
+use coracle_raft::MemberId;
 use futures_util::future::BoxFuture;
 
 use crate::auth::Authenticator;
 use crate::extensions::Extensions;
 use crate::http::fair::Turn;
+use crate::image_copies::Copies;
 use crate::key_values::KeyValues;
+use crate::keyring::changes::TokenPublisher;
+use crate::keyring::{Credential, Keyring};
 use crate::node::Nodes;
 use crate::peers::Peers;
 use crate::replica::Replica;
+use crate::transfer::Link;
+use crate::volumes::Volumes;
 
 /// Answers the requests of clients, nodes and controllers.
 #[derive(Debug)]
@@ -26,6 +33,7 @@ pub(crate) struct ApiServer {
     pub(crate) options: Arc<ServerOptions>,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) rng: Arc<Mutex<Rng>>,
+    pub(crate) keyring: Arc<Keyring>,
     pub(crate) authenticator: Authenticator,
     /// The client for webhooks and aggregated API servers, and the ways to their pods.
     pub(crate) extensions: Extensions,
@@ -42,17 +50,57 @@ impl ApiServer {
         self.rng.lock().expect("nothing panics while it draws").fork()
     }
 
+    fn link(&self) -> Link {
+        let remote = Arc::clone(&self.peers);
+        Link { node: self.data_plane.node.clone(), replica: Arc::clone(&self.replica), remote }
+    }
+
+    /// The imported images of the cluster, as this member reaches them.
+    pub(crate) fn copies(&self) -> Copies {
+        Copies { link: self.link(), nodes: Arc::clone(&self.nodes.images) }
+    }
+
+    /// The files of the cluster's local volumes, as this member reaches them.
+    pub(crate) fn volumes(&self) -> Volumes {
+        Volumes { link: self.link(), nodes: Arc::clone(&self.nodes.volumes) }
+    }
+
+    /// The publisher of this member's token.
+    pub(crate) fn token_publisher(&self, id: MemberId) -> TokenPublisher {
+        TokenPublisher { id, keyring: Arc::clone(&self.keyring), replica: Arc::clone(&self.replica) }
+    }
+
     /// Takes a request to its end, or to the stream that it turns into. `turn` is the slot that a client over a socket holds.
     pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Answer {
         self.answer_from(&*self.replica, request, None, turn).await
     }
 
-    /// The same over the views of `member`. A request with a `term` is one of the control plane.
-    pub(crate) async fn answer_from(
+    /// The same for a client. Its writes count only while the cluster accepts its credential.
+    pub(crate) fn answer_client(
+        &self,
+        credential: Option<&Credential>,
+        request: Request,
+        turn: Option<&mut Turn>,
+    ) -> impl Future<Output = Answer> {
+        self.run(&*self.replica, request, (None, credential), turn)
+    }
+
+    /// [`Self::answer`] over the views of `member`. A request with a `term` is one of the control plane.
+    pub(crate) fn answer_from(
         &self,
         member: &(impl Published + Sync),
         request: Request,
         term: Option<u64>,
+        turn: Option<&mut Turn>,
+    ) -> impl Future<Output = Answer> {
+        self.run(member, request, (term, None), turn)
+    }
+
+    async fn run(
+        &self,
+        member: &(impl Published + Sync),
+        request: Request,
+        (term, credential): (Option<u64>, Option<&Credential>),
         mut turn: Option<&mut Turn>,
     ) -> Answer {
         let (replica, server) = (&*self.replica, (&self.options, &self.heartbeats));
@@ -61,7 +109,12 @@ impl ApiServer {
         loop {
             let waited = match step {
                 Step::Done(answer) => return answer,
-                Step::Wait(wait) => replica.wait(wait).await,
+                Step::Wait(mut wait) => {
+                    if let Some(Err(status)) = credential.map(|credential| self.guard(&mut wait, credential)) {
+                        return Answer::Response(status.into());
+                    }
+                    replica.wait(wait).await
+                }
                 Step::Call(Callout::Usage) => Waited::Called(Ok(self.usage().await)),
                 Step::Call(Callout::Webhooks(calls)) => match self.call_webhooks(&calls, turn.as_deref_mut()).await {
                     Ok(outcomes) => Waited::Webhooks(outcomes),
@@ -73,10 +126,33 @@ impl ApiServer {
         }
     }
 
+    /// Makes a write fail behind a revocation that this member has not applied yet. A write passes no read barrier, so a member that
+    /// wakes from sleep would otherwise forward the writes of revoked credentials.
+    fn guard(&self, wait: &mut Wait, credential: &Credential) -> Result<(), Status> {
+        let transactions = match wait {
+            Wait::Submit { transaction, .. } => std::slice::from_mut(transaction),
+            Wait::SubmitAll { transactions, .. } => transactions.as_mut_slice(),
+            Wait::Read | Wait::Revision { .. } => return Ok(()),
+        };
+        let trust = self.keyring.trust();
+        trust.check(credential)?;
+        if self.replica.readiness().needs_barrier() {
+            for transaction in transactions {
+                transaction.preconditions.push(trust.no_newer_revocation());
+            }
+        }
+        Ok(())
+    }
+
     /// The usage of the cluster's nodes, this process's first.
     async fn usage(&self) -> serde_json::Value {
         let mut usages = self.nodes.usage.all();
-        usages.extend(self.peers.usage().await);
+        let (others, view) = (self.peers.usage().await, self.replica.view());
+        for mut usage in others {
+            // A worker must not steer the autoscalers of other nodes' pods.
+            usage.containers.retain(|container| is_own_pod(&view, &usage.node, &container.pod));
+            usages.push(usage);
+        }
         serde_json::json!(usages)
     }
 
@@ -84,6 +160,12 @@ impl ApiServer {
     ///
     /// The box keeps the request's large future out of each caller, an embedding program included.
     pub(crate) fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
+        if self.replica.is_worker {
+            return Box::pin(async move {
+                let answer = self.replica.call::<(u16, bytes::Bytes)>(Call::Request(request.into())).await;
+                answer.map_or_else(Response::from, |(code, body)| Response::json(code, body))
+            });
+        }
         Box::pin(async move { self.answer(request, None).await.into_response() })
     }
 

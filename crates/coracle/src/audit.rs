@@ -152,11 +152,7 @@ fn older(path: &Path, number: usize) -> PathBuf {
 
 /// Opens a file that only this user may read, because it may hold the data of Secrets.
 fn append(path: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.append(true).create(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    options.open(path)
+    coracle_os::private::open(OpenOptions::new().append(true), path)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Authentication: maps bearer tokens to users. The administrator's token is a random text; ServiceAccounts have signed ones.
+//! Authentication: maps bearer tokens to users. Each member's administrator's token is a random text; ServiceAccounts have signed ones.
 
 use std::sync::Arc;
 
@@ -8,40 +8,42 @@ use coracle_apiserver::service_account;
 use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
-use crate::tokens::TokenKey;
+use crate::keyring::{Credential, Holder, Keyring};
 
-/// Tokens and whose they are. Of random ones only digests are kept, and comparing digests gives nothing away by its timing.
+/// The user of every administrator's token.
+const ADMIN: &str = "admin";
+
+/// Checks and signs tokens with the keys of the moment.
 #[derive(Debug)]
 pub(crate) struct Authenticator {
-    tokens: Vec<([u8; 32], UserInfo)>,
-    key: Arc<TokenKey>,
+    keyring: Arc<Keyring>,
     issuer: String,
 }
 
 impl Authenticator {
-    /// An authenticator that knows the tokens of this key and issuer, and no other yet.
-    pub(crate) fn new(key: Arc<TokenKey>, issuer: String) -> Self {
-        Self { tokens: Vec::new(), key, issuer }
+    /// An authenticator that knows the tokens of this keyring and issuer.
+    pub(crate) fn new(keyring: Arc<Keyring>, issuer: String) -> Self {
+        Self { keyring, issuer }
     }
 
-    /// One more token.
-    pub(crate) fn allow(&mut self, token: &str, user: UserInfo) {
-        self.tokens.push((Sha256::digest(token.as_bytes()).into(), user));
-    }
-
-    /// The user of an `Authorization` header. A request without one is anonymous, and an unknown token is an error.
-    pub(crate) fn user(&self, authorization: Option<&str>, view: &View, now: Timestamp) -> Result<UserInfo, Status> {
+    /// The user and the credential of an `Authorization` header. A request without one is anonymous, and an unknown token is an error.
+    pub(crate) fn user(
+        &self,
+        authorization: Option<&str>,
+        view: &View,
+        now: Timestamp,
+    ) -> Result<(UserInfo, Option<Credential>), Status> {
         let Some(token) = authorization.and_then(|text| text.strip_prefix("Bearer ")).map(str::trim) else {
-            return Ok(UserInfo::anonymous());
+            return Ok((UserInfo::anonymous(), None));
         };
-        if let Some(user) = self.known(token) {
-            return Ok(user.clone());
+        let trust = self.keyring.trust();
+        if let Some(credential) = trust.administrator(token) {
+            return Ok((UserInfo::admin(ADMIN), Some(credential)));
         }
-        let why = match self.key.verify(token) {
+        let why = match trust.identity.token_key.verify(token) {
             Some(claims) => match service_account::user_of(&claims, view, now, (&self.issuer, &[&self.issuer])) {
-                Ok((user, _)) => return Ok(user),
+                Ok((user, _)) => return Ok((user, Some(Credential::new(&trust.identity, Holder::ServiceAccount)))),
                 Err(why) => why,
             },
             None => "the token is unknown".into(),
@@ -52,21 +54,19 @@ impl Authenticator {
 
     /// Answers the API server's callouts about tokens.
     pub(crate) fn answer(&self, callout: Callout) -> Result<Value, Status> {
+        let trust = self.keyring.trust();
+        let key = &trust.identity.token_key;
         match callout {
-            Callout::SignToken { claims } => self.key.sign(&claims).map(Value::String).map_err(Status::internal),
-            Callout::CheckToken { token } => Ok(match self.known(&token) {
-                Some(user) => {
-                    json!({ "user": { "username": user.name, "uid": user.uid, "groups": user.groups } })
-                }
-                None => self.key.verify(&token).map_or(Value::Null, |claims| json!({ "claims": claims })),
-            }),
+            Callout::SignToken { claims } => key.sign(&claims).map(Value::String).map_err(Status::internal),
+            Callout::CheckToken { token } if trust.administrator(&token).is_some() => {
+                let user = UserInfo::admin(ADMIN);
+                Ok(json!({ "user": { "username": user.name, "uid": user.uid, "groups": user.groups } }))
+            }
+            Callout::CheckToken { token } => {
+                Ok(key.verify(&token).map_or(Value::Null, |claims| json!({ "claims": claims })))
+            }
             other => Err(Status::internal(format!("this server does not support {other:?}"))),
         }
-    }
-
-    fn known(&self, token: &str) -> Option<&UserInfo> {
-        let digest: [u8; 32] = Sha256::digest(token.as_bytes()).into();
-        self.tokens.iter().find(|(known, _)| *known == digest).map(|(_, user)| user)
     }
 }
 
@@ -76,19 +76,20 @@ mod tests {
     use coracle_store::{Store, StoreOptions};
 
     use super::*;
+    use crate::identity::Identity;
 
     #[test]
     fn a_wrong_token_is_refused_and_none_is_anonymous() {
-        let key = || TokenKey::read(&TokenKey::generate().unwrap()).unwrap();
-        let mut authenticator = Authenticator::new(Arc::new(key()), ISSUER.into());
-        authenticator.allow("secret", UserInfo::admin("admin"));
+        let keyring = || Arc::new(Keyring::new(Identity::generate(None, None).unwrap(), None));
+        let authenticator = Authenticator::new(keyring(), ISSUER.into());
+        let (own, other) = (authenticator.keyring.identity(), keyring().identity());
         let view = Store::new(StoreOptions::default()).view();
-        let user = |header: Option<&str>| authenticator.user(header, &view, Timestamp::EPOCH);
-        assert_eq!(user(Some("Bearer secret")).unwrap().name, "admin");
+        let user = |header: Option<&str>| authenticator.user(header, &view, Timestamp::EPOCH).map(|(user, _)| user);
+        assert_eq!(user(Some(&format!("Bearer {}", own.token))).unwrap().name, "admin");
         assert_eq!(user(Some("Bearer wrong")).unwrap_err().code, 401);
         assert_eq!(user(None).unwrap().name, "system:anonymous");
         let claims = json!({"iss": ISSUER, "exp": 1, "nbf": 0, "aud": [ISSUER]});
-        for (key, why) in [(&key(), "another's key"), (&authenticator.key, "it names no account that there is")] {
+        for (key, why) in [(&other.token_key, "another's key"), (&own.token_key, "it names no account that there is")] {
             let header = format!("Bearer {}", key.sign(&claims).unwrap());
             assert_eq!(user(Some(&header)).unwrap_err().code, 401, "{why}");
         }

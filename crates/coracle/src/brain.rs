@@ -170,11 +170,17 @@ impl Brain {
                 let _ = reply.send((self.plane.view().clone(), self.plane.applied()));
                 return;
             }
+            Message::Call(..) => unreachable!("only a worker calls a full member"),
             Message::Failed(why) => return self.supervisor.fail(why),
             Message::Input(input) => input,
         };
         match &input {
             Input::Heartbeat(node) => self.api.heartbeats.note(self.plane.view(), node, self.clock.now().wall),
+            Input::Peer(_, coracle_engine::PeerMessage::Heartbeat { nodes }) => {
+                for node in nodes {
+                    self.api.heartbeats.note(self.plane.view(), node, self.clock.now().wall);
+                }
+            }
             Input::Persisted(id) => self.send_until(*id),
             _ => {}
         }
@@ -216,6 +222,10 @@ impl Brain {
         if self.waits.listed.as_ref().is_none_or(|(last, known)| *last != listed || known != group) {
             self.peers.list(MemberRecord::all(self.plane.view()), group);
             self.waits.listed = Some((listed, group.clone()));
+        }
+        // A revocation must end its requests before they can see this view.
+        if let Err(error) = self.api.keyring.follow(self.plane.view()) {
+            self.supervisor.fail(format!("cannot use the cluster's new keys: {error}"));
         }
         self.publisher.publish(&self.api.replica, &self.plane);
     }

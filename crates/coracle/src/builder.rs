@@ -170,7 +170,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Joins as a member that never votes. It still runs pods and answers requests.
+    /// Joins as a worker, which only runs pods. It gets none of the cluster's keys, and only the objects that its pods need.
+    /// It serves no Ingress, and refuses the host's requests.
     #[must_use]
     pub fn worker(mut self) -> Self {
         let join =
@@ -473,7 +474,7 @@ impl ClusterBuilder {
     }
 
     /// Routes this machine and its containers to the addresses of Services and pods. That needs Linux and root.
-    /// The cluster installs one nftables table and two routes, and removes them when it stops. Only one process of a
+    /// The cluster installs one nftables table, two iptables rules and two routes, and removes them when it stops. Only one process of a
     /// machine can do so. The node condition `coracle.dev/HostNetwork` shows the state.
     #[must_use]
     pub fn host_network(mut self) -> Self {

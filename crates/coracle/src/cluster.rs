@@ -149,19 +149,41 @@ impl Cluster {
         listener: Option<(TcpListener, SocketAddr)>,
     ) -> BoxFuture<'_, ClusterResult<()>> {
         Box::pin(async move {
-            let Some(mut member) = self.members.write().expect(UNBROKEN).remove(&id) else { return Ok(()) };
-            let completed = self.start_rest(&mut member, listener).await;
-            self.members.write().expect(UNBROKEN).insert(id, member);
-            completed
+            let publisher = self.members.read().expect(UNBROKEN).get(&id).map(|member| member.api.token_publisher(id));
+            if let Some(publisher) = publisher {
+                // A client may take this member's token to another member at once. The task repeats a failed attempt, and reports it.
+                let _ = publisher.publish().await;
+            }
+            self.start_node(id).await?;
+            let mut members = self.members.write().expect(UNBROKEN);
+            members.get_mut(&id).map_or(Ok(()), |member| self.start_rest(member, listener))
         })
     }
 
-    async fn start_rest(&self, member: &mut Member, listener: Option<(TcpListener, SocketAddr)>) -> ClusterResult<()> {
-        start::node::start(&self.process, member).await?;
+    /// Starts a member's node and the ports of Services, unless they run. Neither needs a majority.
+    pub(crate) async fn start_node(&self, id: MemberId) -> ClusterResult<()> {
+        let Some(mut member) = self.members.write().expect(UNBROKEN).remove(&id) else { return Ok(()) };
+        let starting = async {
+            if member.nodes.is_none() {
+                start::node::start(&self.process, &mut member).await?;
+                if let Some(own) = data_plane::start(&self.process, &mut member).await? {
+                    *self.dns_address.lock().expect(UNBROKEN) = Some(own);
+                }
+            }
+            Ok(())
+        };
+        let started = starting.await;
+        self.members.write().expect(UNBROKEN).insert(id, member);
+        started
+    }
+
+    fn start_rest(&self, member: &mut Member, listener: Option<(TcpListener, SocketAddr)>) -> ClusterResult<()> {
+        member.spawn("the publication of the administrator's token", member.api.token_publisher(member.id).run());
         if let Some((listener, address)) = listener {
             member.serve(&self.process, listener, address)?;
         }
         if self.process.settings.has_controllers() {
+            start::node::start_controllers(&self.process, member);
             member.spawn(
                 "the sweeps of aggregated servers",
                 crate::extensions::sweep(Arc::clone(&member.api), member.reconciler()),
@@ -169,9 +191,6 @@ impl Cluster {
         }
         member
             .spawn("the checks of APIServices", crate::extensions::check(Arc::clone(&member.api), member.reconciler()));
-        if let Some(own) = data_plane::start(&self.process, member).await? {
-            *self.dns_address.lock().expect(UNBROKEN) = Some(own);
-        }
         Ok(())
     }
 
@@ -267,14 +286,14 @@ impl Cluster {
         return Some("routes from this machine and its containers to Services and pods need Linux".into());
     }
 
-    /// The bearer token of the user `admin`.
-    pub fn token(&self) -> &str {
-        &self.process.identity.token
+    /// This process's bearer token of the user `admin`. Every member accepts it, until `coracle keys replace` or this member's removal.
+    pub fn token(&self) -> String {
+        self.process.keyring.identity().token.clone()
     }
 
-    /// The certificate of the cluster's authority, PEM.
-    pub fn ca_certificate(&self) -> &str {
-        &self.process.identity.authority.certificate
+    /// The certificate of the cluster's authority, PEM. `coracle keys replace` changes it.
+    pub fn ca_certificate(&self) -> String {
+        self.process.keyring.identity().authority.certificate.clone()
     }
 
     /// The cluster's wall time, which the timestamps of objects use. Under [`crate::ClusterClock::Virtual`] it differs from the machine's.
@@ -334,7 +353,9 @@ impl Cluster {
     ///
     /// When the bytes are not WebAssembly, the name is invalid, or the cluster has no node that runs WebAssembly.
     pub fn add_image(&self, name: &str, bytes: &[u8]) -> ClusterResult<()> {
-        self.process.images.import(name, bytes).map(|_| ()).map_err(|status| Error::api(&status))
+        self.process.images.import(name, bytes).map_err(|status| Error::api(&status))?;
+        self.process.nodes.images.imported(name);
+        Ok(())
     }
 
     /// A client for the functions that the components of `target` export. [`crate::component`] has an example.
@@ -371,13 +392,27 @@ impl Cluster {
     ///
     /// When the cluster is in memory, does not listen, or has several members in this process. Also for a `ttl` below a second.
     pub async fn join_token(&self, ttl: Duration) -> ClusterResult<String> {
-        let asked =
-            serde_json::json!({"ttlSeconds": ttl.as_secs(), "uses": 1, "description": "made by the host program"});
-        Ok(self.server().join_token(&asked).await?["token"].as_str().unwrap_or_default().to_owned())
+        self.invite(ttl, false).await
+    }
+
+    /// The same for a machine that may only join as a [worker](ClusterBuilder::worker).
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::join_token`].
+    pub async fn worker_token(&self, ttl: Duration) -> ClusterResult<String> {
+        self.invite(ttl, true).await
+    }
+
+    async fn invite(&self, ttl: Duration, worker: bool) -> ClusterResult<String> {
+        let asked = serde_json::json!({"ttlSeconds": ttl.as_secs(), "uses": 1, "worker": worker, "description": "made by the host program"});
+        Ok(self.server().join_token(None, &asked).await?["token"].as_str().unwrap_or_default().to_owned())
     }
 
     /// Saves every acknowledged write into a new file that only this user may read. [`crate::restore_backup`] restores it on any
     /// machine. The file holds the cluster's keys. The passphrase encrypts it, or else the data directory's key.
+    ///
+    /// The file also gets the imported images and the files of local volumes. [`crate::inspect_backup`] lists the missing ones.
     ///
     /// ```
     /// # #[tokio::main]
@@ -400,8 +435,11 @@ impl Cluster {
     ///
     /// When the file exists or cannot be written, an in-memory cluster gets no passphrase, or the cluster has no leader.
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
-        let pieces = self.server().save(passphrase.map(str::to_owned)).await.map_err(|status| Error::api(&status))?;
+        let mut pieces =
+            self.server().save(passphrase.map(str::to_owned), true).await.map_err(|status| Error::api(&status))?;
         let path = file.to_owned();
+        let handle = tokio::runtime::Handle::current();
+        let pieces = std::iter::from_fn(move || handle.block_on(futures_util::StreamExt::next(&mut pieces)));
         let written = tokio::task::spawn_blocking(move || coracle_disk::write_backup(&path, pieces));
         let written = written.await;
         let written =
@@ -634,11 +672,19 @@ impl ClusterMember<'_> {
     /// When the member is not running, or is not the leader after ten seconds. It may lag too far, or have no vote.
     pub async fn lead(&self) -> ClusterResult<()> {
         let server = self.server()?;
-        server.replica.brain.send(Input::TransferLead(self.id)).await;
         let mut leads = server.replica.leads.clone();
-        let led = tokio::time::timeout(LEAD_WAIT, leads.wait_for(|leads| *leads)).await;
+        let led = tokio::time::timeout(LEAD_WAIT, async {
+            // The request is lost while the cluster has no leader, or when its leader has just died.
+            loop {
+                server.replica.brain.send(Input::TransferLead(self.id)).await;
+                if let Ok(led) = tokio::time::timeout(LEAD_WAIT / 10, leads.wait_for(|leads| *leads)).await {
+                    return led.map(drop);
+                }
+            }
+        })
+        .await;
         match led {
-            Ok(Ok(_)) => Ok(()),
+            Ok(Ok(())) => Ok(()),
             _ => Err(Error::new(ErrorKind::Timeout, format!("member {} did not become the leader", self.id.0))),
         }
     }

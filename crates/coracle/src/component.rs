@@ -1,6 +1,6 @@
 //! WebAssembly components and their host: the interfaces that the host offers to them, and calls of the functions that they export.
 //!
-//! `docs/embedding.md` is the guide. This host offers a function, runs a component that imports it, and calls that component:
+//! `docs/guides/embedding.md` is the guide. This host offers a function, runs a component that imports it, and calls that component:
 //!
 //! ```
 //! use std::time::Duration;

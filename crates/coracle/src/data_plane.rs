@@ -60,9 +60,14 @@ impl Pods for Ways {
         Some(Box::pin(async move { network.dial(member, &to).await }))
     }
 
+    fn dial_api_server(&self) -> Option<Connecting> {
+        let network = Arc::clone(self.peers.network().filter(|network| network.is_worker())?);
+        Some(Box::pin(async move { network.dial_api_server().await }))
+    }
+
     fn call(&self, node: &str, request: Bytes) -> Option<BoxFuture<'static, Result<Bytes, Unanswered>>> {
         let (network, member) = self.peers.elsewhere(node)?;
-        Some(Box::pin(async move { network.call(member, request).await }))
+        Some(Box::pin(async move { network.call(member, "/call", request).await }))
     }
 }
 
@@ -133,15 +138,10 @@ async fn scale_from_zero(reconciler: Reconciler, plane: Arc<DataPlane>) {
 /// When the input is not a valid order, or the output is closed.
 #[cfg(feature = "docker")]
 pub async fn help_host_network() -> std::io::Result<()> {
-    #[cfg(target_os = "linux")]
-    {
-        use std::os::fd::AsFd as _;
+    use std::os::fd::AsFd as _;
 
-        let input = std::fs::File::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-        let output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
-        let (input, output) = (tokio::fs::File::from_std(input), tokio::fs::File::from_std(output));
-        coracle_network::host_network::help(input, output).await
-    }
-    #[cfg(not(target_os = "linux"))]
-    Err(std::io::ErrorKind::Unsupported.into())
+    let input = std::fs::File::from(std::io::stdin().as_fd().try_clone_to_owned()?);
+    let output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+    let (input, output) = (tokio::fs::File::from_std(input), tokio::fs::File::from_std(output));
+    coracle_network::host_network::help(input, output).await
 }

@@ -19,10 +19,11 @@ use rustls::sign::CertifiedKey;
 use crate::api_server::ApiServer;
 use crate::clock::Clock;
 use crate::http::fair::{PriorityLevels, Turn};
+use crate::keyring::Keyring;
 use crate::limits::Limits;
 use crate::reconciler::Reconciler;
 use crate::replica::stopping;
-use crate::tls::{self, Authority};
+use crate::tls;
 
 /// How many times as many requests may wait for webhooks as may run.
 const WAITING_FACTOR: usize = 4;
@@ -35,13 +36,13 @@ pub(crate) struct Extensions {
     /// hold up the request that removes it.
     waiting: PriorityLevels,
     scripts: BTreeMap<String, WebhookScript>,
-    /// The members' authority. It signs for no user, so no user can pose as the front proxy.
-    authority: Authority,
-    front_proxy: Mutex<Option<Arc<CertifiedKey>>>,
+    keyring: Arc<Keyring>,
+    /// The front proxy's certificate, and the generation of the keys that signed it.
+    front_proxy: Mutex<Option<(Arc<CertifiedKey>, u64)>>,
 }
 
 impl Extensions {
-    pub(crate) fn new(limits: &Limits, scripts: BTreeMap<String, WebhookScript>, authority: Authority) -> Self {
+    pub(crate) fn new(limits: &Limits, scripts: BTreeMap<String, WebhookScript>, keyring: Arc<Keyring>) -> Self {
         Self {
             client: Client::new(tls::provider()),
             waiting: PriorityLevels::new(&Limits {
@@ -51,7 +52,7 @@ impl Extensions {
                 ..limits.clone()
             }),
             scripts,
-            authority,
+            keyring,
             front_proxy: Mutex::default(),
         }
     }
@@ -59,14 +60,17 @@ impl Extensions {
     /// An aggregated API server, with the certificate that the front proxy shows to it.
     pub(crate) fn server(&self, backend: Backend) -> Result<Server, Status> {
         let mut kept = self.front_proxy.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.as_ref().is_none_or(|signed| tls::is_due(signed, Clock::system().now().wall)) {
+        let (identity, now) = (self.keyring.identity(), Clock::system().now().wall);
+        if kept.as_ref().is_none_or(|(signed, under)| *under != identity.generation() || tls::is_due(signed, now)) {
             let mut params = CertificateParams::default();
             params.distinguished_name = tls::name(FRONT_PROXY, None);
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-            let signed = tls::new_key().and_then(|key| self.authority.sign_own(&key, params, tls::CERTIFICATE_DAYS));
-            *kept = Some(Arc::new(signed.map_err(Status::internal)?));
+            let authority = identity.front_proxy_authority();
+            let signed = tls::new_key().and_then(|key| authority.sign_own(&key, params, tls::CERTIFICATE_DAYS));
+            *kept = Some((Arc::new(signed.map_err(Status::internal)?), identity.generation()));
         }
-        Ok(Server { endpoint: backend.endpoint, ca_bundle: backend.ca_bundle, identity: kept.clone() })
+        let identity = kept.as_ref().map(|(signed, _)| Arc::clone(signed));
+        Ok(Server { endpoint: backend.endpoint, ca_bundle: backend.ca_bundle, identity })
     }
 }
 

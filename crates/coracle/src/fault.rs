@@ -1,6 +1,6 @@
 //! Faults of a client's requests and watches, as data. Tests build them, and administrators send the same as JSON.
 //!
-//! Each is something that a real Kubernetes does to its clients. `docs/faults.md` says how each arises there.
+//! Each is something that a real Kubernetes does to its clients. `docs/reference/faults.md` says how each arises there.
 
 pub(crate) mod injector;
 

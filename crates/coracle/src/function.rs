@@ -40,5 +40,5 @@
 pub use coracle_runtime_function::{Context, IntoExitCode, Listener, Log};
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/functions.md")]
+#[doc = include_str!("../../../docs/reference/functions.md")]
 struct Guide;

@@ -5,18 +5,22 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use coracle_api::{Method, Registry, Request, Status, UserInfo, percent};
 use coracle_apiserver::rbac::check_request;
 use coracle_apiserver::{RequestLabels, TunnelSpec};
 use coracle_engine::{Answer, Published as _, unavailable};
 use coracle_network::Ending;
 use coracle_network::tunnel::proxy::is_proxy;
+use futures_util::future::{FutureExt as _, select_all};
+use futures_util::stream::StreamExt as _;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http_body_util::{BodyStream, StreamBody};
 use tracing::Instrument as _;
 
 use crate::join::{CA_PATH, JOIN_PATH};
+use crate::keyring::Credential;
 use crate::manifest::caller::Caller;
 use crate::manifest::route;
 use crate::manifest::run::Verb;
@@ -57,6 +61,10 @@ const PASSED_HEADERS: [&str; 4] = ["if-none-match", "impersonate-user", "imperso
 #[derive(Clone, Debug)]
 pub(crate) struct Trusted(pub(crate) UserInfo);
 
+/// Marks a request that a full member has authorized and passed on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PassedOn;
+
 /// The user in a connection's verified client certificate.
 #[derive(Clone, Debug)]
 pub(crate) struct Certified {
@@ -74,6 +82,10 @@ pub(crate) struct Outside {
 
 /// Paths that the server answers under any load, because monitors rely on them.
 const ALWAYS_ANSWERED: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
+
+/// The paths that a worker serves to the user of its own machine.
+const ON_A_WORKER: [&str; 7] =
+    ["/healthz", "/livez", "/readyz", "/version", "/metrics", "/coracle/v1/members/meet", "/coracle/v1/shutdown"];
 
 /// The router: one handler for everything, as paths are the API server's business.
 pub(crate) fn router(server: Arc<HttpServer>) -> axum::Router {
@@ -93,7 +105,7 @@ async fn handle(server: Arc<HttpServer>, request: http::Request<Body>, id: Strin
     let _in_flight = server.metrics.begin(&parts.method);
     let outside = parts.extensions.get::<Outside>().cloned();
     let mut response = match serve(&server, &mut parts, body, &id).await {
-        Ok(response) => dashboard::end_with_session(&server, &parts, response),
+        Ok(response) => end_with_credential(&server, &parts, response),
         Err(status) => body::plain(status.into()),
     };
     if let Ok(id) = HeaderValue::from_str(&id) {
@@ -108,6 +120,29 @@ async fn handle(server: Arc<HttpServer>, request: http::Request<Body>, id: Strin
         return response;
     }
     response.map(|body| Body::new(Ending::new(Moving::new(body, movement))))
+}
+
+/// Ends a watch, a log or a tunnel with the credential or the dashboard session that opened it.
+fn end_with_credential(server: &HttpServer, parts: &Parts, response: Response<Body>) -> Response<Body> {
+    let is_tunnel = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    if !is_tunnel && response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    let revocation =
+        parts.extensions.get().map(|credential| server.api.keyring.revocation(credential).map(drop).boxed());
+    let session = dashboard::end_of_session(server, parts).map(futures_util::FutureExt::boxed);
+    if revocation.is_none() && session.is_none() {
+        return response;
+    }
+    let end = select_all(revocation.into_iter().chain(session)).map(drop);
+    match parts.extensions.get::<Outside>() {
+        Some(outside) if is_tunnel => {
+            outside.movement.cut_at(end);
+            response
+        }
+        _ if is_tunnel => response,
+        _ => response.map(|body| Body::new(StreamBody::new(BodyStream::new(body).take_until(end)))),
+    }
 }
 
 /// The labels of a request in the metrics. A client can invent any number of methods, so unknown ones share a label.
@@ -125,6 +160,9 @@ async fn serve(
     body: Body,
     audit_id: &str,
 ) -> Result<Response<Body>, Status> {
+    if !ON_A_WORKER.contains(&parts.uri.path()) && parts.extensions.get::<PassedOn>().is_none() {
+        server.replica.check_is_full()?;
+    }
     if let CA_PATH | JOIN_PATH = parts.uri.path() {
         let nobody = UserInfo::anonymous();
         let audited = Audited::begin(server, parts, audit_id, parts.uri.path(), &nobody).await;
@@ -141,16 +179,7 @@ async fn serve(
     });
     let is_current = server.replica.is_current();
     let session = dashboard::authenticate(server, parts, authorization.as_ref().ok().and_then(Option::as_deref));
-    let user =
-        session.unwrap_or_else(|| match (parts.extensions.get::<Trusted>(), parts.extensions.get::<Certified>()) {
-            (Some(trusted), _) => Ok(trusted.0.clone()),
-            (None, Some(certified)) => Ok(certified.user.clone()),
-            (None, None) => server.api.authenticator.user(
-                authorization?.as_deref(),
-                &server.replica.view(),
-                server.replica.now().wall,
-            ),
-        });
+    let user = session.unwrap_or_else(|| authenticate(server, parts, authorization));
     let user = match user {
         Ok(user) => user,
         // A token's ServiceAccount is not in the view yet.
@@ -161,8 +190,38 @@ async fn serve(
     };
     let path = decode_path(parts.uri.path())?;
     let mut audited = Audited::begin(server, parts, audit_id, &path, &user).await;
-    let answered = answer(server, parts, (user, path), body, &mut audited).await;
+    let credential = parts.extensions.get::<Credential>().filter(|_| !admin::REVOKING.contains(&path.as_str()));
+    let revocation = futures_util::future::OptionFuture::from(credential.map(|it| server.api.keyring.revocation(it)));
+    // A request may wait for its body or for the read barrier, and its credential may end meanwhile.
+    let answered = tokio::select! {
+        biased;
+        Some(revoked) = revocation => Err(revoked),
+        answered = answer(server, parts, (user, path), body, &mut audited) => answered,
+    };
     audited.ended(answered).await
+}
+
+/// The user of a request without a dashboard session. Afterwards the request's extensions have its [`Credential`], if it has one.
+fn authenticate(
+    server: &HttpServer,
+    parts: &mut Parts,
+    authorization: Result<Option<String>, Status>,
+) -> Result<UserInfo, Status> {
+    if let Some(credential) = parts.extensions.get() {
+        server.api.keyring.trust().check(credential)?;
+    }
+    if let Some(Trusted(user)) = parts.extensions.get() {
+        return Ok(user.clone());
+    }
+    if let Some(Certified { user, .. }) = parts.extensions.get() {
+        return Ok(user.clone());
+    }
+    let (view, now) = (server.replica.view(), server.replica.now().wall);
+    let (user, credential) = server.api.authenticator.user(authorization?.as_deref(), &view, now)?;
+    if let Some(credential) = credential {
+        parts.extensions.insert(credential);
+    }
+    Ok(user)
 }
 
 /// Answers a joining machine, which has no user yet.
@@ -261,6 +320,14 @@ async fn answer(
     if let Some(verb) = Verb::of_path(&path) {
         return Box::pin(answer_manifest(server, parts, (user, verb), flow, body)).await;
     }
+    if parts.method == http::Method::GET && crate::usage::pages::OWN_PATHS.contains(&path.as_str()) {
+        // A kubelet authorizes these as `nodes/metrics` and `nodes/stats`.
+        let (node, _turn) = (&server.api.data_plane.node, wait_for_turn(flow).await?);
+        let mut request = Request::new(Method::Get, format!("/api/v1/nodes/{node}{path}"), user);
+        request.headers = passed_headers(&parts.headers);
+        check_head(server, &request).await?;
+        return tunnel::node_metrics(server, node, &path, parts);
+    }
     if path == "/metrics" || path.starts_with("/coracle/") {
         // Only a client with rights over the whole cluster gets as far as the body.
         let _turn = wait_for_turn(flow).await?;
@@ -300,7 +367,7 @@ async fn answer(
     let head = request.method == Method::Head;
     let answer = match &faults {
         Some(faults) => Box::pin(faults.answer(server, request, turn.as_mut())).await,
-        None => Some(server.api.answer(request, turn.as_mut()).await),
+        None => Some(server.api.answer_client(parts.extensions.get(), request, turn.as_mut()).await),
     };
     let answer = match answer {
         Some(Answer::List(listing)) if audited.keeps_answers() => Answer::Response(listing.into_response()),
@@ -427,6 +494,9 @@ async fn answer_manifest(
             if let Some(Outside { from, .. }) = parts.extensions.get() {
                 caller.extensions.insert(Outside { movement: Arc::default(), from: *from });
             }
+            if let Some(credential) = parts.extensions.get::<Credential>() {
+                caller.extensions.insert(credential.clone());
+            }
             let is_passed = |name: &str| name == "user-agent" || name.starts_with("impersonate-");
             for (name, value) in parts.headers.iter().filter(|(name, _)| is_passed(name.as_str())) {
                 caller.headers.append(name, value.clone());
@@ -511,7 +581,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use bytes::Bytes;
-    use futures_util::FutureExt as _;
     use futures_util::future::BoxFuture;
     use tower::ServiceExt as _;
 

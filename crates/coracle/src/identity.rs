@@ -1,14 +1,17 @@
 //! A cluster's credentials: its authorities, the administrator's token, and the key of ServiceAccounts' tokens.
 //!
-//! Every member has all of them and can sign. A joining member receives them over a connection that it has verified.
+//! Every full member has the keys and can sign. A joining member receives them over a connection that it has verified, and makes its own token.
+//! A worker generates an identity that no other member trusts. It only protects the worker's own port, for `coracle down`.
 
 use std::fs;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use coracle_disk::{DataDirectory, Life, MARK, Remedy};
+use coracle_engine::PublicKeys;
+use serde::{Deserialize, Serialize};
 
-use crate::tls::{Authority, random_token};
+use crate::tls::{Authority, LINKS_MAX, random_token};
 use crate::tokens::TokenKey;
 use crate::{Error, ErrorKind};
 
@@ -25,7 +28,8 @@ const TOKEN_KEY: &str = "sa.key";
 const POD_RANGE: &str = "pod-range";
 /// The files of an identity in the order in which they are written: the last one makes a directory a cluster's.
 const FILES: [&str; 6] = [PEER_CERTIFICATE, PEER_KEY, CERTIFICATE, TOKEN, TOKEN_KEY, MARK];
-/// The common names of the two authorities.
+/// The common names of the authorities.
+const FRONT_PROXY: &str = "coracle-front-proxy-ca";
 const CLUSTER: &str = "coracle-ca";
 const PEERS: &str = "coracle-peer-ca";
 
@@ -33,12 +37,52 @@ const PEERS: &str = "coracle-peer-ca";
 pub(crate) struct Identity {
     /// Signs for the API server and for its users.
     pub(crate) authority: Authority,
-    /// Signs for members and the front proxy, never for users. So a user's certificate opens no peer connection.
+    /// Signs for members, never for users. So a user's certificate opens no peer connection.
+    ///
+    /// No replacement changes it, because a member that slept through one must still connect. The member list names each member's key,
+    /// so a member refuses a certificate for any other key.
     pub(crate) peer_authority: Authority,
+    /// This member's token of the user `admin`.
     pub(crate) token: String,
     pub(crate) token_key: Arc<TokenKey>,
     /// The chosen pod range. It travels with the credentials, because a member needs it before it reads the log.
     pub(crate) pod_range: Option<(Ipv4Addr, u8)>,
+    /// `None` while the cluster has the keys of its first start.
+    replacement: Option<Replacement>,
+}
+
+/// The keys that replace a cluster's earlier ones. The replicated state brings them to every member.
+///
+/// A data directory keeps them as JSON in the file of the authority's key, so that one write replaces all.
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Replacement {
+    /// The number of replacements, this one included.
+    pub(crate) generation: u64,
+    authority: Authority,
+    front_proxy_authority: Authority,
+    /// PEM.
+    token_key: String,
+    /// [`Identity::short_name`], which containers carry.
+    short_name: String,
+    /// The certificates of the last authorities, PEM. The command with which a member once joined names one of them.
+    former: Vec<String>,
+}
+
+impl Replacement {
+    /// The parts that the cluster publishes.
+    pub(crate) fn public_keys(&self) -> Result<PublicKeys, Error> {
+        Ok(PublicKeys {
+            authority: self.authority.certificate.clone(),
+            front_proxy_authority: self.front_proxy_authority.certificate.clone(),
+            token_keys: TokenKey::read(&self.token_key)?.public_set().to_string(),
+        })
+    }
+
+    /// The replacement in a data directory, if it has one.
+    fn kept_in(directory: &DataDirectory) -> Option<Self> {
+        serde_json::from_slice(&directory.read(MARK).ok()??).ok()
+    }
 }
 
 impl std::fmt::Debug for Identity {
@@ -65,20 +109,69 @@ impl Identity {
             token: random_token()?,
             token_key,
             pod_range,
+            replacement: None,
         })
     }
 
-    /// A name that distinguishes this cluster on its machine and network: a few digits of its authority's digest.
+    /// How often the cluster has replaced its keys.
+    pub(crate) fn generation(&self) -> u64 {
+        self.replacement.as_ref().map_or(0, |replacement| replacement.generation)
+    }
+
+    /// The authority of the front proxy. It signs for no user, so no user can pose as the front proxy.
+    pub(crate) fn front_proxy_authority(&self) -> &Authority {
+        self.replacement.as_ref().map_or(&self.peer_authority, |replacement| &replacement.front_proxy_authority)
+    }
+
+    /// Generates the next keys.
+    pub(crate) fn next_keys(&self) -> Result<Replacement, Error> {
+        let generation = self.generation() + 1;
+        let former = self.replacement.iter().flat_map(|replacement| &replacement.former);
+        Ok(Replacement {
+            generation,
+            authority: self.authority.successor(&format!("{CLUSTER}-{generation}"))?,
+            front_proxy_authority: Authority::generate(&format!("{FRONT_PROXY}-{generation}"))?,
+            token_key: TokenKey::generate()?,
+            short_name: self.short_name(),
+            former: std::iter::once(&self.authority.certificate).chain(former).take(LINKS_MAX).cloned().collect(),
+        })
+    }
+
+    /// The identity with these keys and a new administrator's token.
+    pub(crate) fn replaced_by(&self, replacement: Replacement) -> Result<Self, Error> {
+        Ok(Self {
+            authority: replacement.authority.clone(),
+            peer_authority: self.peer_authority.clone(),
+            token: random_token()?,
+            token_key: Arc::new(TokenKey::read(&replacement.token_key)?),
+            pod_range: self.pod_range,
+            replacement: Some(replacement),
+        })
+    }
+
+    /// Writes a replaced identity over its predecessor.
+    ///
+    /// The token comes first, so the old token is never valid with the new keys. After a crash before the keys, the member finds
+    /// the replacement in its log again. After a crash behind them, [`Self::kept_in`] writes the certificate.
+    pub(crate) fn save(&self, directory: &DataDirectory) -> Result<(), Error> {
+        [TOKEN, MARK, TOKEN_KEY, CERTIFICATE].into_iter().try_for_each(|name| write(directory, name, &self.text(name)))
+    }
+
+    /// A name that distinguishes this cluster on its machine and network: a few digits of its first authority's digest.
     pub(crate) fn short_name(&self) -> String {
         use sha2::{Digest as _, Sha256};
 
+        if let Some(replacement) = &self.replacement {
+            return replacement.short_name.clone();
+        }
         let digest = Sha256::digest(self.authority.certificate.as_bytes());
         hex::encode(&digest[..4])
     }
 
-    /// The certificate of the authority that a data directory has; `None` where the directory has none.
-    pub(crate) fn certificate_of(directory: &DataDirectory) -> Option<String> {
-        std::fs::read_to_string(directory.path().join(CERTIFICATE)).ok()
+    /// The certificates of a data directory's authority and of its last predecessors.
+    pub(crate) fn certificates_of(directory: &DataDirectory) -> impl Iterator<Item = String> {
+        let former = Replacement::kept_in(directory).into_iter().flat_map(|replacement| replacement.former);
+        read(directory, CERTIFICATE).into_iter().chain(former)
     }
 
     /// Loads or creates the identity of a data directory. Private keys are sealed. The certificate and the administrator's token are
@@ -97,15 +190,26 @@ impl Identity {
             let message = format!("{} is damaged: delete it, and the next start makes a new token", path.display());
             return Err(Error::new(ErrorKind::Corrupt, message));
         }
+        let pod_range = read_range(directory)?;
+        if let Some(replacement) = Replacement::kept_in(directory) {
+            let (authority, token_key) =
+                (replacement.authority.clone(), TokenKey::read(&replacement.token_key)?.into());
+            if !read(directory, CERTIFICATE).is_ok_and(|found| found == authority.certificate) {
+                write(directory, CERTIFICATE, &authority.certificate)?;
+            }
+            return Ok(Self { authority, peer_authority, token, token_key, pod_range, replacement: Some(replacement) });
+        }
         let token_key = Arc::new(TokenKey::read(&directory.kept_from_birth(TOKEN_KEY, TokenKey::generate)?)?);
         // The authority's key is written last, because it marks the directory as a cluster's.
         let authority = authority(directory, (CERTIFICATE, MARK), CLUSTER)?;
-        Ok(Self { authority, peer_authority, token, token_key, pod_range: read_range(directory)? })
+        Ok(Self { authority, peer_authority, token, token_key, pod_range, replacement: None })
     }
 
-    /// All files of the identity, for a backup or a joining member.
-    pub(crate) fn files(&self) -> IdentityFiles {
-        let text = |name: &str| match name {
+    fn text(&self, name: &str) -> String {
+        if let (MARK, Some(replacement)) = (name, &self.replacement) {
+            return serde_json::json!(replacement).to_string();
+        }
+        let text: &str = match name {
             PEER_CERTIFICATE => &self.peer_authority.certificate,
             PEER_KEY => &self.peer_authority.key,
             CERTIFICATE => &self.authority.certificate,
@@ -113,25 +217,40 @@ impl Identity {
             TOKEN_KEY => self.token_key.pem(),
             _ => &self.authority.key,
         };
+        text.to_owned()
+    }
+
+    /// All files of the identity, for a backup.
+    pub(crate) fn files(&self) -> IdentityFiles {
         let range = self.pod_range.map(|range| (POD_RANGE.to_owned(), range_text(range)));
-        FILES.into_iter().map(|name| (name.to_owned(), text(name).to_owned())).chain(range).collect()
+        FILES.into_iter().map(|name| (name.to_owned(), self.text(name))).chain(range).collect()
+    }
+
+    /// The files for a joining member: all but this member's token.
+    pub(crate) fn shared_files(&self) -> IdentityFiles {
+        self.files().into_iter().filter(|(name, _)| name != TOKEN).collect()
     }
 
     /// Gives a new data directory the identity of a backup, or of the cluster that it joins.
     pub(crate) fn restore(directory: &DataDirectory, files: &[(String, String)]) -> Result<(), Error> {
         write_range(directory, files.iter().find(|(name, _)| name == POD_RANGE).map(|(_, text)| text.as_str()))?;
         for name in FILES {
-            let missing = || Error::new(ErrorKind::Corrupt, format!("the identity has no {name}"));
-            let (_, text) = files.iter().find(|(found, _)| found == name).ok_or_else(missing)?;
-            if matches!(name, CERTIFICATE | PEER_CERTIFICATE | TOKEN) {
-                directory.write_plain(name, text.as_bytes())?;
-            } else {
-                let path = directory.path().join(name);
-                directory.write(name, text.as_bytes()).map_err(|source| Error::file("write", &path, source))?;
+            match files.iter().find(|(found, _)| found == name) {
+                Some((_, text)) => write(directory, name, text)?,
+                // The start makes one.
+                None if name == TOKEN => {}
+                None => return Err(Error::new(ErrorKind::Corrupt, format!("the identity has no {name}"))),
             }
         }
         Ok(())
     }
+}
+
+fn write(directory: &DataDirectory, name: &str, text: &str) -> Result<(), Error> {
+    if matches!(name, CERTIFICATE | PEER_CERTIFICATE | TOKEN) {
+        return Ok(directory.write_plain(name, text.as_bytes())?);
+    }
+    directory.write(name, text.as_bytes()).map_err(|source| Error::file("write", &directory.path().join(name), source))
 }
 
 /// The certificate of the cluster's authority among an identity's files, PEM.
@@ -153,7 +272,7 @@ fn authority(directory: &DataDirectory, (certificate, key): (&str, &str), name: 
     if let Some(authority) = fresh {
         return Ok(authority);
     }
-    let authority = Authority { certificate: read(directory, certificate)?, key };
+    let authority = Authority { certificate: read(directory, certificate)?, key, links: Vec::new() };
     let path = directory.path().join(certificate);
     let damaged = || format!("{} is not the certificate of the cluster's key", path.display());
     authority
@@ -201,4 +320,28 @@ fn read(directory: &DataDirectory, file: &str) -> Result<String, Error> {
         }
         _ => Error::file("read", &path, source),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_save_that_ends_after_any_file_leaves_a_usable_identity_without_the_old_token() {
+        let order = [TOKEN, MARK, TOKEN_KEY, CERTIFICATE];
+        for written in 1..=order.len() {
+            let folder = tempfile::tempdir().unwrap();
+            let directory = DataDirectory::open(folder.path(), None).unwrap();
+            let old = Identity::kept_in(&directory, None).unwrap();
+            let new = old.replaced_by(old.next_keys().unwrap()).unwrap();
+            for name in &order[..written] {
+                write(&directory, name, &new.text(name)).unwrap();
+            }
+            let (found, expected) =
+                (Identity::kept_in(&directory, None).unwrap(), if written > 1 { &new } else { &old });
+            assert_eq!((found.token_key.pem(), &found.token), (expected.token_key.pem(), &new.token));
+            assert_eq!(read(&directory, CERTIFICATE).unwrap(), expected.authority.certificate);
+            assert_eq!(found.short_name(), old.short_name());
+        }
+    }
 }

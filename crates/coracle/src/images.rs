@@ -1,5 +1,9 @@
 //! The images of the process's nodes, for `coracle image` and [`crate::Cluster::add_image`].
 
+#[cfg(feature = "wasm")]
+mod stores;
+
+use coracle_api::images::ClusterImage;
 use coracle_api::{Reason, Status};
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +52,27 @@ pub struct ImageRecord {
     pub created: String,
     /// The runtime that stores and runs the image: `wasm` or `docker`.
     pub runtime: String,
+    /// The nodes that have an imported image; empty for any other, and without a running cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
+}
+
+/// The local images, with the cluster's imported images in place of those of the same names.
+pub(crate) fn with_imported(mut local: Vec<ImageRecord>, imported: Vec<(String, ClusterImage)>) -> Vec<ImageRecord> {
+    local.retain(|record| {
+        let name = coracle_runtime::canonical_image_name(&record.name).unwrap_or_default();
+        imported.iter().all(|(other, _)| *other != name)
+    });
+    local.extend(imported.into_iter().map(|(_, image)| ImageRecord {
+        nodes: image.holders().map(str::to_owned).collect(),
+        runtime: if image.version.architecture.is_some() { "docker" } else { "wasm" }.to_owned(),
+        name: image.version.name,
+        digest: image.version.digest,
+        size: image.version.size,
+        created: image.version.created.rfc3339(),
+    }));
+    local.sort_by(|a, b| (&b.runtime, &a.name).cmp(&(&a.runtime, &b.name)));
+    local
 }
 
 /// The details of an image.
@@ -89,6 +114,7 @@ mod wasm {
     use ring::digest::{SHA256, digest};
 
     use super::{Image, ImageDetails, ImageRecord, Reason, Status, no_docker, no_store};
+    use crate::image_copies::store::Store;
     use crate::{Error, ErrorKind};
 
     /// How records name the store of WebAssembly images.
@@ -184,6 +210,16 @@ mod wasm {
             self.runtimes.read().expect("nothing panics while it holds the lock").get(node).cloned()
         }
 
+        /// The stores of a node of this process, in the order in which the node looks for a name.
+        pub(crate) fn stores(&self, node: &str) -> Vec<Arc<dyn Store>> {
+            let wasm = self.of_node(node).map(|runtime| Arc::new(super::stores::Wasm(runtime)) as Arc<dyn Store>);
+            #[cfg(feature = "docker")]
+            let docker = self.docker.read().expect("nothing panics while it holds the lock").get(node).cloned();
+            #[cfg(not(feature = "docker"))]
+            let docker: Option<Arc<super::stores::Wasm>> = None;
+            wasm.into_iter().chain(docker.map(|runtime| runtime as Arc<dyn Store>)).collect()
+        }
+
         fn all(&self) -> Vec<Arc<WasmRuntime>> {
             self.runtimes.read().expect("nothing panics while it holds the lock").values().cloned().collect()
         }
@@ -275,7 +311,7 @@ mod wasm {
         let coracle_runtime_docker::DockerImage { name, id, size, created, .. } = image;
         // The image's author chooses the date.
         let created = coracle_base::Timestamp::from_nanos(created.saturating_mul(1_000_000_000)).rfc3339();
-        ImageRecord { name, digest: id, size, created, runtime: "docker".into() }
+        ImageRecord { name, digest: id, size, created, runtime: "docker".into(), nodes: Vec::new() }
     }
 
     fn builtin_record(image: &Image) -> ImageRecord {
@@ -286,6 +322,7 @@ mod wasm {
             size: image.bytes.len() as u64,
             created: String::new(),
             runtime: STORE.into(),
+            nodes: Vec::new(),
         }
     }
 
@@ -299,7 +336,7 @@ mod wasm {
         let coracle_images::Image { name, digest, size, created, .. } = image;
         let builtin = created == coracle_base::Timestamp::EPOCH;
         let created = if builtin { String::new() } else { created.rfc3339() };
-        ImageRecord { name, digest, size, created, runtime: STORE.into() }
+        ImageRecord { name, digest, size, created, runtime: STORE.into(), nodes: Vec::new() }
     }
 
     /// An error with its causes, in one line.
@@ -370,6 +407,10 @@ pub(crate) struct Images;
 #[cfg(not(feature = "wasm"))]
 impl Images {
     pub(crate) fn forget(&self, _node: &str) {}
+
+    pub(crate) fn stores(&self, _node: &str) -> Vec<std::sync::Arc<dyn crate::image_copies::store::Store>> {
+        Vec::new()
+    }
 
     pub(crate) async fn list_containers(&self) -> Vec<ImageRecord> {
         Vec::new()

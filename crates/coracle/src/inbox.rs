@@ -1,6 +1,7 @@
 //! The brain's messages and its two input queues. `coracle-engine` decides which input waits where, and which is next.
 
 use bytes::Bytes;
+use coracle_engine::worker::Call;
 use coracle_engine::{InboxOrder, Input, Interrupted, Priority, ProposalOutcome};
 use coracle_raft::{MemberId, SnapshotMark, Status};
 use coracle_store::{Transaction, View};
@@ -20,6 +21,8 @@ pub(crate) enum Message {
     Submit(Transaction, oneshot::Sender<ProposalOutcome>),
     /// A request must see everything that was acknowledged before it.
     Read(oneshot::Sender<Result<(), Interrupted>>),
+    /// A worker's call of a full member, and where the encoded answer goes.
+    Call(Call, oneshot::Sender<Result<Bytes, coracle_api::Status>>),
     /// The whole state of another member. The reply waits until the state is decoded, or the leader would send it again meanwhile.
     Snapshot(Box<SentSnapshot>, oneshot::Sender<()>),
     /// Asks for the member's Raft status.

@@ -9,13 +9,14 @@ mod token;
 
 pub(crate) use client::{JoinOptions, join};
 pub(crate) use gate::Gate;
-pub(crate) use token::{create, list, revoke};
+pub(crate) use token::{create, list, revoke, sweep};
 
 use coracle_engine::MemberRecord;
 use coracle_raft::MemberId;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::IdentityFiles;
+use crate::member_file::WorkerCertificates;
 
 /// Where the authority's certificate is read, and where a machine asks to join.
 pub(crate) const CA_PATH: &str = "/coracle/v1/ca";
@@ -30,9 +31,9 @@ pub(crate) struct Application {
     name: String,
     /// Where it listens.
     addresses: Vec<String>,
-    /// The SHA-256 of its public key.
-    identity: String,
-    /// Whether it asks for no vote.
+    /// A certificate signing request, PEM. It proves that the machine has its key.
+    request: String,
+    /// Whether it joins as a worker.
     worker: bool,
 }
 
@@ -43,6 +44,16 @@ pub(crate) struct Admission {
     /// The requested name, or another if that one is taken.
     name: String,
     members: Vec<MemberRecord>,
-    /// The cluster's credentials.
-    identity: IdentityFiles,
+    grant: Grant,
+}
+
+/// The credentials of an admitted machine.
+#[derive(Debug, Deserialize, Serialize)]
+enum Grant {
+    /// The cluster's keys.
+    Full(IdentityFiles),
+    Worker {
+        certificates: WorkerCertificates,
+        pod_range: Option<(std::net::Ipv4Addr, u8)>,
+    },
 }

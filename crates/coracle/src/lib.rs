@@ -52,6 +52,9 @@
 )]
 #![cfg_attr(not(feature = "docker"), allow(clippy::unused_async, reason = "only calls to Docker Engine await"))]
 
+#[cfg(all(feature = "docker", not(target_os = "linux")))]
+compile_error!("the feature `docker` needs Linux: enable it under [target.'cfg(target_os = \"linux\")'.dependencies]");
+
 mod api_server;
 mod audit;
 mod auth;
@@ -71,10 +74,12 @@ mod fault;
 pub mod function;
 mod http;
 mod identity;
+mod image_copies;
 mod images;
 mod inbox;
 mod join;
 mod key_values;
+mod keyring;
 mod limits;
 mod logs;
 mod manifest;
@@ -99,14 +104,15 @@ mod signer;
 mod stand_in;
 mod start;
 mod supervisor;
-mod system;
 #[cfg(feature = "client")]
 mod testing;
 mod tls;
 mod tokens;
+mod transfer;
 mod tunnel;
 mod usage;
 mod volumes;
+mod worker;
 
 pub use audit::AuditOptions;
 pub use backup::{BackupSummary, inspect_backup, restore_backup};

@@ -8,7 +8,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::Duration;
 
-use coracle_api::UserInfo;
 use coracle_apiserver::{Heartbeats, OpenApi, ServerOptions};
 use coracle_base::Rng;
 use coracle_disk::{BackupSource, DataDirectory, LogLock, MemoryDisk, Wal};
@@ -42,23 +41,25 @@ use crate::fault::injector::Injector;
 use crate::http::fair::PriorityLevels;
 use crate::http::listen::Doors;
 use crate::http::{Access, HttpServer};
-use crate::identity::Identity;
 use crate::images::Images;
 use crate::inbox::Inbox;
 use crate::join::Gate;
 use crate::key_values::KeyValues;
+use crate::keyring::Keyring;
 use crate::logs::LogStore;
-use crate::member_file::MemberFile;
+use crate::member_file::{MemberFile, WorkerCertificates};
 use crate::member_health::Origin;
 use crate::metrics::Metrics;
 use crate::node::{News, NodeLoop, Nodes};
 use crate::peers::credentials::{Credentials, member_key};
 use crate::peers::snapshot::Incoming;
 use crate::peers::{Network, Peers, search};
-use crate::presence::{Presence, advertised};
+use crate::presence::advertised;
+use crate::presence::monitor::Presence;
 use crate::reconciler::Reconciler;
 use crate::replica::Replica;
 use crate::supervisor::{Order, Supervisor, watched};
+use crate::worker::Worker;
 use crate::{ClusterClock, Error, ErrorKind, http, restart, start};
 
 /// The bytes of log after which a single member in memory drops its applied entries.
@@ -75,7 +76,7 @@ pub(crate) struct Process {
     #[cfg(target_os = "linux")]
     pub(crate) privileged: Arc<Privileged>,
     pub(crate) settings: ClusterBuilder,
-    pub(crate) identity: Arc<Identity>,
+    pub(crate) keyring: Arc<Keyring>,
     pub(crate) directory: Option<DataDirectory>,
     pub(crate) clock: Clock,
     pub(crate) rng: Mutex<Rng>,
@@ -133,16 +134,27 @@ impl Process {
         (first..first + self.settings.members_or_one()).map(MemberId)
     }
 
+    /// The certificates of this process's member, if it is a worker.
+    pub(crate) fn worker(&self) -> Option<&WorkerCertificates> {
+        self.member_file.as_ref()?.worker.as_ref()
+    }
+
     /// Opens the way to other machines, where this process can have peers there.
     pub(crate) fn connect(&self, address: Option<SocketAddr>) -> Result<(), Error> {
         let (Some(member_file), Some(directory), Some(address)) = (&self.member_file, &self.directory, address) else {
             return Ok(());
         };
         let key = member_key(directory)?;
-        let credentials = Credentials::new(member_file.id, &self.identity.peer_authority, key)?;
+        let credentials = match &member_file.worker {
+            Some(certificates) => Credentials::of_worker(member_file.id, certificates, key)?,
+            None => Credentials::new(member_file.id, &self.keyring.identity().peer_authority, key)?,
+        };
         let incoming = Incoming::new(directory.clone());
         let network = Network::new(member_file.id, credentials, address.port(), incoming, self.shutdown.clone());
         network.roster.update(member_file.members.clone());
+        for (member, address) in &member_file.forwarded {
+            network.roster.heard(MemberId(*member), address.clone());
+        }
         self.peers.connect(network);
         Ok(())
     }
@@ -182,7 +194,7 @@ impl Process {
 
     /// The gate for joining machines. Only a durable, listening member can have peers.
     fn gate(&self) -> Option<Gate> {
-        self.peers.network().map(|_| Gate::new(Arc::clone(&self.identity)))
+        self.peers.network().map(|_| Gate::new())
     }
 
     fn disk_of(&self, id: MemberId) -> Option<Arc<MemoryDisk>> {
@@ -198,14 +210,13 @@ impl Process {
     }
 
     fn api_server(&self, id: MemberId, replica: Arc<Replica>, options: Arc<ServerOptions>, rng: Rng) -> Arc<ApiServer> {
-        let Self { settings, identity, nodes, peers, .. } = self;
-        let mut authenticator = Authenticator::new(Arc::clone(&identity.token_key), options.issuer.clone());
-        authenticator.allow(&identity.token, UserInfo::admin("admin"));
+        let Self { settings, keyring, nodes, peers, .. } = self;
+        let authenticator = Authenticator::new(Arc::clone(keyring), options.issuer.clone());
         let (rng, (pod_range, service_range)) = (Arc::new(Mutex::new(rng)), data_plane::ranges(&options));
         Arc::new_cyclic(|api| ApiServer {
             data_plane: Arc::new(DataPlane {
                 node: self.name_of(id),
-                views: replica.views.clone(),
+                views: replica.local_views.clone(),
                 leads: replica.leads.clone(),
                 pod_range,
                 service_range,
@@ -224,8 +235,9 @@ impl Process {
             options,
             heartbeats: Heartbeats::default(),
             rng,
+            keyring: Arc::clone(keyring),
             authenticator,
-            extensions: Extensions::new(&settings.limits, settings.webhooks.clone(), identity.peer_authority.clone()),
+            extensions: Extensions::new(&settings.limits, settings.webhooks.clone(), Arc::clone(keyring)),
             nodes: Arc::clone(nodes),
             peers: Arc::clone(peers),
         })
@@ -251,30 +263,32 @@ impl Process {
             },
             access: Access {
                 sessions: http::dashboard::Sessions::default(),
-                authority: self.identity.authority.clone(),
+                stands_in: self.settings.stand_in.is_some(),
                 requests: PriorityLevels::new(&self.settings.limits),
                 image_uploads: Semaphore::new(http::IMAGE_UPLOADS_MAX),
                 audit: self.audit.clone(),
                 gate: self.gate(),
             },
             backup: BackupSource {
-                identity: self.identity.files(),
+                identity: Vec::new(),
                 sealer: self.directory.as_ref().map(|directory| directory.sealer().clone()),
             },
             images: Arc::clone(&self.images),
             logs: Arc::clone(&self.logs),
             metrics,
             faults: self.faults.clone(),
+            keys_of_workers: crate::key_values::pods::Pods::new(Arc::clone(&api.key_values)),
             open_ports: Arc::clone(&self.open_ports),
         }
     }
 
     fn server_options(&self, address: Option<SocketAddr>) -> ServerOptions {
+        let identity = self.keyring.identity();
         let mut options = ServerOptions {
-            ca_certificate: self.identity.authority.certificate.clone(),
+            ca_certificate: identity.authority.certificate.clone(),
             x509: Some(crate::signer::PARSER),
-            front_proxy_ca_certificate: self.identity.peer_authority.certificate.clone(),
-            token_keys: self.identity.token_key.public_set().to_string(),
+            front_proxy_ca_certificate: identity.front_proxy_authority().certificate.clone(),
+            token_keys: identity.token_key.public_set().to_string(),
             advertise: address.map_or_else(String::new, |address| advertised(address).to_string()),
             openapi: Arc::new(self.settings.descriptions.map_or_else(OpenApi::default, OpenApi::described_by)),
             memory: self.settings.member_memory(),
@@ -290,6 +304,11 @@ impl Process {
 impl Member {
     /// Starts a member's brain from its stored state, without waiting for a leader.
     pub(crate) fn begin(process: &Process, id: MemberId, address: Option<SocketAddr>) -> Result<Self, Error> {
+        if let (Some(_), Some(directory), Some(network)) =
+            (process.worker(), &process.directory, process.peers.network())
+        {
+            return Self::begin_worker(process, directory, network, address);
+        }
         let mut rng = process.rng();
         let options = Arc::new(process.server_options(address));
         let mut plane_options = ControlPlaneOptions {
@@ -351,9 +370,40 @@ impl Member {
         Ok(Self { id, api, server, node_address, leads, nodes: None, brain, tasks: Vec::new(), lock })
     }
 
+    /// Starts a worker, which has no brain and an empty log.
+    fn begin_worker(
+        process: &Process,
+        directory: &DataDirectory,
+        network: &Arc<Network>,
+        address: Option<SocketAddr>,
+    ) -> Result<Self, Error> {
+        let (id, lock, (sender, inbox)) = (network.me, Some(coracle_disk::lock(directory)?.lock()), Inbox::open());
+        let (mut replica, publisher) = Replica::new(process.clock.clone(), sender, process.shutdown.child_token());
+        replica.is_worker = true;
+        let api = process.api_server(id, Arc::new(replica), Arc::new(process.server_options(address)), process.rng());
+        let server = Arc::new(process.http_server(id, &api, Arc::default()));
+        let supervisor = Arc::clone(&server.supervisor);
+        let worker = Worker {
+            replica: Arc::clone(&api.replica),
+            peers: Arc::clone(&process.peers),
+            network: Arc::clone(network),
+            keyring: Arc::clone(&process.keyring),
+            supervisor: Arc::clone(&supervisor),
+            directory: directory.clone(),
+            #[cfg(feature = "wasm")]
+            interfaces: process.settings.interfaces.iter().flat_map(|offered| offered.names().to_vec()).collect(),
+            #[cfg(not(feature = "wasm"))]
+            interfaces: Vec::new(),
+            reached: watch::Sender::default(),
+        };
+        let brain = tokio::spawn(watched("the worker", worker.run(inbox, publisher), move |why| supervisor.fail(why)));
+        let (leads, node_address) = (api.replica.leads.clone(), watch::Sender::new(None));
+        Ok(Self { id, api, server, node_address, leads, nodes: None, brain, tasks: Vec::new(), lock })
+    }
+
     /// The handles for a controller that needs IO.
     pub(crate) fn reconciler(&self) -> Reconciler {
-        Reconciler::new(&self.api, &self.server.metrics)
+        Reconciler::new(&self.api.replica, Arc::clone(&self.api.data_plane.api), &self.server.metrics)
     }
 
     /// Starts a task that lives as long as the member. When a defect ends the task, the member stops and says so: without the task it would
@@ -382,10 +432,10 @@ impl Member {
     /// Serves HTTPS, and other members where there is a network.
     pub(crate) fn serve(&mut self, process: &Process, listener: TcpListener, address: SocketAddr) -> Result<(), Error> {
         let server = Arc::clone(&self.server);
-        let (authority, member_file) =
-            (process.identity.authority.clone(), process.directory.clone().zip(process.member_file.clone()));
+        let (identity, member_file) =
+            (process.keyring.identity(), process.directory.clone().zip(process.member_file.clone()));
         let presence = Presence::new(
-            authority,
+            identity.authority.clone(),
             process.peers.network().cloned(),
             member_file,
             self.id,
@@ -393,15 +443,18 @@ impl Member {
             server.api.options.ranges.service_network,
         )?;
         let _ = server.origin.certificate.set(Arc::clone(&presence.certificate));
-        let api = match &process.settings.stand_in {
-            Some(stand_in) => stand_in.tls(&process.identity.authority)?,
-            None => presence.certificate.config()?,
+        let stand_in =
+            process.settings.stand_in.as_ref().map(|stand_in| stand_in.tls(&identity.authority)).transpose()?;
+        let doors = Doors {
+            certificate: Arc::clone(&presence.certificate),
+            stand_in,
+            network: process.peers.network().cloned(),
         };
-        let doors = Doors { api, network: process.peers.network().cloned() };
         if let Some(network) = &doors.network {
             network.serve(&server);
             let named = process.settings.join.as_ref().map(|join| join.host_and_port().to_owned());
-            let searching = search::search(Arc::clone(network), process.identity.short_name(), address, named);
+            let cluster = process.worker().map_or_else(|| identity.short_name(), |it| it.short_name.clone());
+            let searching = search::search(Arc::clone(network), cluster, address, named);
             self.spawn("the search for other members", searching);
         }
         self.spawn("the API's socket", http::listen::serve(Arc::clone(&server), listener, doors));

@@ -2,6 +2,7 @@
 //!
 //! A plain file beside the log. It holds no secret, and a start reads it before the log.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,19 +28,37 @@ pub(crate) struct MemberFile {
     pub(crate) joined: bool,
     /// The list of members as this one knew it last.
     pub(crate) members: Vec<MemberRecord>,
+    /// Addresses that reached a member and are not in its record, such as a router's forwarded port. The key is the member's id.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) forwarded: BTreeMap<u64, String>,
     /// Where it listened last.
     pub(crate) listen: Option<SocketAddr>,
+    /// Only a worker has these.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) worker: Option<WorkerCertificates>,
+}
+
+/// What a worker gets in place of the cluster's keys. All of it is public, and the certificates are PEM.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct WorkerCertificates {
+    /// The worker's certificate for its peers.
+    pub(crate) own: String,
+    pub(crate) peer_authority: String,
+    /// The authority that the worker's join token named.
+    pub(crate) authority: String,
+    /// The cluster's name in multicast DNS.
+    pub(crate) short_name: String,
 }
 
 impl MemberFile {
     /// The member file of the member that founds a cluster.
     pub(crate) fn founder(name: String) -> Self {
-        Self { format: FORMAT, id: MemberId(1), name, joined: false, members: Vec::new(), listen: None }
+        Self { joined: false, ..Self::joined(MemberId(1), name, Vec::new()) }
     }
 
     /// The member file of a member that joins.
     pub(crate) fn joined(id: MemberId, name: String, members: Vec<MemberRecord>) -> Self {
-        Self { format: FORMAT, id, name, joined: true, members, listen: None }
+        Self { format: FORMAT, id, name, joined: true, members, forwarded: BTreeMap::new(), listen: None, worker: None }
     }
 
     /// The member file that a directory names, if it names one.
@@ -63,6 +82,14 @@ impl MemberFile {
         serde_json::from_slice(&text)
             .map(Some)
             .map_err(|source| damaged("damaged").because(Remedy::PutBack.after(source)))
+    }
+
+    /// Refuses the directory of a worker. A damaged file passes, because a recovery must work without it.
+    pub(crate) fn check_is_full(directory: &Path, why: &str) -> Result<(), Error> {
+        if Self::read(directory).is_ok_and(|file| file.is_some_and(|file| file.worker.is_some())) {
+            return Err(Error::new(ErrorKind::Invalid, format!("{} holds a worker: {why}", directory.display())));
+        }
+        Ok(())
     }
 
     /// Keeps it.

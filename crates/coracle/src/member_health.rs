@@ -7,6 +7,7 @@ use coracle_apiserver::store_quota;
 use coracle_base::Timestamp;
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
+use coracle_runtime::WORKER_ROLE;
 use coracle_why::{Certificate, Machine, Member, Members, Role};
 
 use crate::api_server::ApiServer;
@@ -14,9 +15,8 @@ use crate::http::HttpServer;
 use crate::peers::MemberReport;
 use crate::tls::ServerCertificate;
 
-/// The labels behind the column ROLES of `kubectl get nodes`: of a member that may vote, and of one that joined as a worker.
-pub(crate) const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
-pub(crate) const WORKER_ROLE: &str = "node-role.kubernetes.io/worker";
+/// The label of a full member's Node. `kubectl get nodes` shows it as the role.
+const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
 
 /// The facts of a member's own start.
 #[derive(Debug)]
@@ -42,10 +42,9 @@ impl ApiServer {
         records
     }
 
-    /// The label of the role of a member's node.
-    pub(crate) fn node_role(&self, id: MemberId) -> &'static str {
-        let is_worker = self.member_records().iter().any(|record| record.id == id && record.wants == Wants::Worker);
-        if is_worker { WORKER_ROLE } else { CONTROL_PLANE_ROLE }
+    /// The label of the role of this member's node.
+    pub(crate) fn node_role(&self) -> &'static str {
+        if self.replica.is_worker { WORKER_ROLE } else { CONTROL_PLANE_ROLE }
     }
 }
 
@@ -69,13 +68,15 @@ impl HttpServer {
             let role = match votes {
                 _ if self.api.peers.is_away(id) => Role::Away,
                 _ if leader == Some(id) => Role::Leader,
+                _ if wants == Wants::Worker => Role::Worker,
                 true => Role::Follower,
                 false => Role::Learner,
             };
             let lost = self.api.peers.lost_at(id).filter(|_| role == Role::Away);
             let away_since = lost.map(|lost| (self.replica.now().wall - lost.elapsed()).rfc3339());
-            let (address, is_worker) = (addresses.into_iter().next(), wants == Wants::Worker);
-            Member { id: id.0, name, role, votes, is_worker, address, version: None, away_since, clock_offset: None }
+            let address = addresses.into_iter().next();
+            let (version, clock_offset, unreachable_at) = (None, None, None);
+            Member { id: id.0, name, role, votes, address, version, away_since, clock_offset, unreachable_at }
         };
         Members::new(own.0, records.into_iter().map(member).collect())
     }
@@ -90,7 +91,9 @@ impl HttpServer {
                     Member { version: Some(version), clock_offset: Some(offset), ..member }
                 }
                 None if member.id == own => member,
-                None => Member { role: Role::Away, ..member },
+                None => {
+                    Member { role: Role::Away, unreachable_at: self.api.peers.failure(MemberId(member.id)), ..member }
+                }
             }
         });
         Members::new(own, futures_util::future::join_all(asked).await)
@@ -101,7 +104,7 @@ impl HttpServer {
         let Origin { started, data_dir, certificate, .. } = &self.origin;
         let (disk_free_bytes, disk_bytes) = data_dir.as_deref().and_then(disk_space).unzip();
         let ends = [
-            ("authority", self.access.authority.expires()),
+            ("authority", self.api.keyring.identity().authority.expires()),
             ("server", certificate.get().and_then(|own| own.expires())),
         ];
         let certificates =
@@ -121,14 +124,6 @@ impl HttpServer {
 }
 
 /// The free bytes and all bytes of the file system that a folder is on.
-#[cfg(unix)]
 pub(crate) fn disk_space(folder: &Path) -> Option<(u64, u64)> {
-    let found = rustix::fs::statvfs(folder).ok()?;
-    Some((found.f_bavail.saturating_mul(found.f_frsize), found.f_blocks.saturating_mul(found.f_frsize)))
-}
-
-/// This build cannot ask the system.
-#[cfg(not(unix))]
-pub(crate) fn disk_space(_folder: &Path) -> Option<(u64, u64)> {
-    None
+    coracle_os::disk::space(folder).ok().map(|space| (space.bytes.available, space.bytes.capacity))
 }

@@ -10,14 +10,17 @@ use coracle_api::Uid;
 use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput};
 use coracle_node::fake::Script;
 use coracle_node::{Input, NodeAgent};
-use coracle_runtime::Runtime;
+use coracle_runtime::{ImageError, Runtime, RuntimeCommand, RuntimeEvent};
 use tokio::sync::{mpsc, watch};
 
 use crate::api_server::ApiServer;
+use crate::image_copies::ImageNodes;
 use crate::images::Images;
 use crate::logs::LogStore;
 use crate::metrics::Metrics;
+use crate::replica::has_state;
 use crate::usage::{self, Book};
+use crate::volumes::VolumeNodes;
 
 mod checkpoint;
 #[cfg(feature = "docker")]
@@ -38,6 +41,8 @@ pub(crate) struct Nodes {
     routes: RwLock<BTreeMap<std::net::IpAddr, (String, Uid)>>,
     /// The resource usage of the nodes.
     pub(crate) usage: Book,
+    pub(crate) images: Arc<ImageNodes>,
+    pub(crate) volumes: Arc<VolumeNodes>,
 }
 
 impl Nodes {
@@ -61,6 +66,7 @@ impl Nodes {
     fn forget(&self, node: &str, addresses: &BTreeSet<IpAddr>) {
         self.runtimes.write().expect("nothing panics while it holds the lock").remove(node);
         self.usage.forget(node);
+        self.images.forget(node);
         let mut routes = self.routes.write().expect("nothing panics while it holds the lock");
         for address in addresses {
             if routes.get(address).is_some_and(|(owner, _)| owner == node) {
@@ -120,6 +126,8 @@ pub(crate) struct NodeLoop {
     news: mpsc::UnboundedReceiver<News>,
     /// The address at which other machines reach the real nodes.
     address: watch::Receiver<Option<IpAddr>>,
+    /// The real nodes that wait for a current view. Meanwhile each runs the pods of its checkpoint.
+    unlisted: Vec<Arc<str>>,
     effects: Effects,
 }
 
@@ -145,7 +153,7 @@ impl NodeLoop {
     ) -> (Self, mpsc::UnboundedSender<News>) {
         let ((sender, news), set) = (mpsc::unbounded_channel(), NodeSet::new(scripts, api.fork_rng()));
         let effects = Effects { api, logs, images, metrics, news: sender.clone(), real: BTreeMap::new() };
-        (Self { set, news, address, effects }, sender)
+        (Self { set, news, address, unlisted: Vec::new(), effects }, sender)
     }
 
     /// Runs until the member stops.
@@ -165,6 +173,8 @@ impl NodeLoop {
         let replica = Arc::clone(&self.effects.api.replica);
         let (mut views, mut leads) = (replica.views.clone(), replica.leads.clone());
         let mut address = self.address.clone();
+        let mut trust = self.effects.api.keyring.subscribe();
+        let mut generation = trust.borrow_and_update().key_generation;
         self.follow();
         loop {
             if self.set.adopts_next() {
@@ -183,6 +193,13 @@ impl NodeLoop {
                 },
                 changed = leads.changed() => changed.ok().map(|()| self.follow())?,
                 changed = address.changed() => changed.ok().map(|()| self.move_to(*address.borrow_and_update()))?,
+                changed = trust.changed() => {
+                    changed.ok()?;
+                    let newest = trust.borrow_and_update().key_generation;
+                    if std::mem::replace(&mut generation, newest) != newest {
+                        self.tell_real_nodes(|| Input::TokenKeyReplaced);
+                    }
+                }
                 changed = views.changed() => changed.ok().map(|()| self.follow())?,
                 () = replica.clock.wake_at(self.set.next_wakeup()) => self.step(NodeSetInput::Tick),
             }
@@ -194,6 +211,15 @@ impl NodeLoop {
         let replica = &self.effects.api.replica;
         let input = NodeSetInput::View { leads: *replica.leads.borrow(), view: replica.view() };
         self.step(input);
+        self.list();
+    }
+
+    fn list(&mut self) {
+        while !self.unlisted.is_empty() {
+            let view = self.effects.api.replica.view();
+            let Some(name) = self.unlisted.pop_if(|_| has_state(&view)) else { return };
+            self.step(NodeSetInput::List(name, view));
+        }
     }
 
     fn join(&mut self, Joining { agent, runtime, keeper }: Joining) {
@@ -201,14 +227,19 @@ impl NodeLoop {
         self.effects.api.nodes.add(&name, Arc::clone(&runtime));
         self.effects.real.insert(Arc::clone(&name), RealNode { runtime, keeper });
         self.step(NodeSetInput::Join(Box::new(agent)));
-        self.step(NodeSetInput::List(name, self.effects.api.replica.view()));
+        self.unlisted.push(name);
+        self.list();
     }
 
     /// The machine has another address.
     fn move_to(&mut self, address: Option<IpAddr>) {
         let Some(address) = address else { return };
+        self.tell_real_nodes(|| Input::AddressChanged(address));
+    }
+
+    fn tell_real_nodes(&mut self, input: impl Fn() -> Input) {
         for node in self.effects.real.keys().cloned().collect::<Vec<_>>() {
-            self.step(NodeSetInput::Agent(node, Input::AddressChanged(address)));
+            self.step(NodeSetInput::Agent(node, input()));
         }
     }
 
@@ -220,6 +251,23 @@ impl NodeLoop {
 }
 
 impl Effects {
+    /// Passes a command on. Before a pull, the node gets the cluster's imported image of that name.
+    fn command(&self, node: Arc<str>, command: RuntimeCommand) {
+        let runtime = Arc::clone(&self.real[&node].runtime);
+        let RuntimeCommand::PullImage { pull, image, .. } = &command else { return runtime.command(command) };
+        let (pull, image, copies, news) = (*pull, image.clone(), self.api.copies(), self.news.clone());
+        if !copies.may_matter(&image) {
+            return runtime.command(command);
+        }
+        let tell = move |event| drop(news.send(News::agent(Arc::clone(&node), Input::Runtime(event))));
+        tokio::spawn(self.api.replica.shutdown.clone().run_until_cancelled_owned(async move {
+            match copies.provide(&image, &|| tell(RuntimeEvent::ImagePulling { pull })).await {
+                Ok(()) => runtime.command(command),
+                Err(why) => tell(RuntimeEvent::ImageReady { pull, image, result: Err(ImageError::Pull(why)) }),
+            }
+        }));
+    }
+
     fn carry_out(&self, node: Arc<str>, output: NodeSetOutput) {
         let api = &self.api;
         match output {
@@ -230,7 +278,7 @@ impl Effects {
                     let _ = news.send(News::Input(NodeSetInput::Answer(node, id, response)));
                 });
             }
-            NodeSetOutput::Runtime(command) => self.real[&node].runtime.command(command),
+            NodeSetOutput::Runtime(command) => self.command(node, command),
             NodeSetOutput::Checkpoint(checkpoint) => {
                 let (keeper, news) = (self.real.get(&node).and_then(|real| real.keeper.clone()), self.news.clone());
                 tokio::spawn(async move {

@@ -3,14 +3,16 @@
 
 mod bulk;
 pub(crate) mod credentials;
-mod frame;
+pub(crate) mod frame;
 mod idle;
 mod network;
 mod passage;
+mod paths;
 mod revocable;
 mod roster;
 pub(crate) mod search;
 pub(crate) mod snapshot;
+pub(crate) mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,6 +31,7 @@ use tokio::time::Instant;
 use crate::inbox::{Message, SentSnapshot};
 
 pub(crate) use network::Network;
+pub(crate) use paths::Transport;
 
 /// How long a member has to report its Raft status.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
@@ -57,7 +60,8 @@ impl SentSnapshot {
 /// A member's status and version.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct MemberReport {
-    pub(crate) status: Status,
+    /// `None` for a worker.
+    pub(crate) status: Option<Status>,
     /// The version of Coracle.
     pub(crate) version: String,
     /// The wall clock of a member on another machine.
@@ -160,7 +164,7 @@ impl Peers {
         let (reply, status) = oneshot::channel();
         inputs.try_send(Message::Status(reply)).ok()?;
         let status = tokio::time::timeout(STATUS_WAIT, status).await.ok()?.ok()?;
-        Some(MemberReport { status, version: env!("CARGO_PKG_VERSION").into(), wall: None })
+        Some(MemberReport { status: Some(status), version: env!("CARGO_PKG_VERSION").into(), wall: None })
     }
 
     /// The node usage of the remote members that answer in time.
@@ -192,6 +196,11 @@ impl Peers {
     /// Whether a member is known not to answer.
     pub(crate) fn is_away(&self, id: MemberId) -> bool {
         self.network.get().map_or_else(|| self.inputs_of(id, id).is_none(), |network| network.is_silent(id))
+    }
+
+    /// The addresses of a member on another machine, each with the reason why it failed, while no path works.
+    pub(crate) fn failure(&self, id: MemberId) -> Option<String> {
+        self.network.get()?.failure(id)
     }
 
     /// When this process last lost a member.

@@ -1,120 +1,26 @@
-//! A member's addresses and the certificates for them. The member checks them regularly, because laptops move.
-//!
-//! An address that changes gets a new certificate of the API server, and is written into the list of members.
+//! The addresses at which clients and other members reach this machine.
+
+pub(crate) mod monitor;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
-use coracle_disk::DataDirectory;
-use coracle_engine::MemberRecord;
-use coracle_raft::MemberId;
-use coracle_store::View;
-use tokio::sync::watch;
+use coracle_api::Status;
 
-use crate::Error;
-use crate::member_file::MemberFile;
-use crate::peers::Network;
-use crate::replica::Replica;
-use crate::tls::{Authority, ServerCertificate};
-
-/// The interval between checks of the machine's addresses.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// The most addresses that a member publishes.
 const ADDRESSES_MAX: usize = 8;
 /// An unassigned address (RFC 5737). The route to it reveals the machine's own source address.
 const NOBODY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// A member's addresses and certificates.
-pub(crate) struct Presence {
-    id: MemberId,
-    listening: SocketAddr,
-    /// The address of the API server's own Service.
-    service: IpAddr,
-    addresses: Vec<IpAddr>,
-    pub(crate) certificate: Arc<ServerCertificate>,
-    network: Option<Arc<Network>>,
-    /// The file that lists the known members for the next start.
-    member_file: Option<(DataDirectory, MemberFile)>,
-}
-
-impl Presence {
-    /// A member that listens at an address.
-    pub(crate) fn new(
-        authority: Authority,
-        network: Option<Arc<Network>>,
-        member_file: Option<(DataDirectory, MemberFile)>,
-        id: MemberId,
-        listening: SocketAddr,
-        service_network: Ipv4Addr,
-    ) -> Result<Self, Error> {
-        let service = IpAddr::V4(Ipv4Addr::from(u32::from(service_network) + 1));
-        let addresses = addresses(listening.ip());
-        let certificate = ServerCertificate::new(authority, &names(&addresses, listening, service))?;
-        Ok(Self { id, listening, service, addresses, certificate, network, member_file })
+/// Refuses addresses of another machine that [`told_of`] cannot have made.
+pub(crate) fn check_addresses(addresses: &[String]) -> Result<(), Status> {
+    let is_plain = |text: &String| text.parse::<SocketAddr>().is_ok_and(|address| address.to_string() == *text);
+    if addresses.len() > ADDRESSES_MAX || !addresses.iter().all(is_plain) {
+        return Err(Status::bad_request(format!(
+            "a member has at most {ADDRESSES_MAX} addresses, each as ADDRESS:PORT"
+        )));
     }
-
-    /// Keeps certificates and the list of members as the machine is, until the member stops.
-    pub(crate) async fn keep(mut self, replica: Arc<Replica>, node_address: watch::Sender<Option<IpAddr>>) {
-        loop {
-            tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
-                () = replica.shutdown.cancelled() => return,
-            }
-            let addresses = addresses(self.listening.ip());
-            let moved = addresses != self.addresses;
-            if moved || self.certificate.is_due(replica.now().wall) {
-                self.addresses = addresses;
-                self.renew();
-                if moved {
-                    node_address.send_replace(self.addresses.first().copied());
-                }
-            }
-            if self.network.is_some() {
-                self.tell(&replica).await;
-                self.remember(&replica.view());
-            }
-        }
-    }
-
-    fn renew(&self) {
-        let names = names(&self.addresses, self.listening, self.service);
-        match self.certificate.renew(&names) {
-            Ok(()) => tracing::info!(addresses = ?self.addresses, "the certificate was signed anew"),
-            Err(error) => tracing::error!(%error, "the certificate cannot be signed anew"),
-        }
-    }
-
-    /// Stores the member list beside the log, so that a waiting start can name the missing members.
-    fn remember(&mut self, view: &View) {
-        let Some((directory, member_file)) = &mut self.member_file else { return };
-        let members = MemberRecord::all(view);
-        if members.is_empty() || member_file.members == members {
-            return;
-        }
-        member_file.members = members;
-        if let Err(error) = member_file.write(directory) {
-            tracing::warn!(%error, "cannot save the list of members beside the log");
-        }
-    }
-
-    /// Writes changed addresses into the member list.
-    async fn tell(&self, replica: &Replica) {
-        let view = replica.view();
-        let Some(mut record) = MemberRecord::find(&view, self.id) else { return };
-        let addresses = told(&self.addresses, self.listening);
-        if addresses.is_empty() || record.addresses == addresses {
-            return;
-        }
-        tracing::info!(?addresses, "this member is reached at other addresses now");
-        record.addresses = addresses;
-        if let Some(transaction) = record.update(&view)
-            && let Err(status) = replica.propose(transaction).await
-        {
-            tracing::debug!(error = status.message, "the list of members is not changed yet");
-        }
-    }
+    Ok(())
 }
 
 /// The addresses to publish, as `ADDRESS:PORT`.

@@ -5,6 +5,7 @@ pub use coracle_apiserver::Components;
 pub use coracle_engine::FEATURE_LEVEL;
 use serde_json::Value;
 
+pub use crate::backup::claim_in_backup;
 pub use crate::claims::{LocalVolume, local_volumes};
 use crate::condition::{self, Progress};
 #[cfg(feature = "docker")]
@@ -24,6 +25,18 @@ use crate::{ApplyOptions, Cluster, ClusterBuilder, Error, ErrorKind, Manifest};
 /// Whether other machines can join: the cluster keeps its state, listens, and has one member in this process.
 pub fn can_grow(cluster: &Cluster) -> bool {
     cluster.can_grow()
+}
+
+/// Whether this process's member is a worker, which serves no API.
+pub fn is_worker(cluster: &Cluster) -> bool {
+    cluster.server().replica.is_worker
+}
+
+/// Waits until [`Cluster::token`] differs from `known`. [`Cluster::ca_certificate`] changes with it.
+pub async fn until_keys_change(cluster: &Cluster, known: &str) {
+    let mut trust = cluster.server().api.keyring.subscribe();
+    // The cluster keeps the sender.
+    let _ = trust.wait_for(|trust| trust.identity.token != known).await;
 }
 
 /// One line for the owner of a member that was removed: how to join anew, and which claims that destroys.

@@ -1,4 +1,4 @@
-//! The driver of the controllers that need IO: the signer, volume folders, starts from zero, and the aggregator's checks and sweeps.
+//! The driver of the controllers that need IO: the signer, volumes, copies of images, starts from zero, and the aggregator's checks and sweeps.
 //!
 //! A [`MemberManager`] decides for each. This loop gives it views and time, and does its jobs.
 
@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use crate::api_server::ApiServer;
 use crate::metrics::Metrics;
+use crate::replica::Replica;
 
 /// The handles of a member that such a controller uses.
 #[derive(Debug)]
@@ -29,10 +29,9 @@ pub(crate) struct Reconciler {
 }
 
 impl Reconciler {
-    pub(crate) fn new(api: &ApiServer, metrics: &Arc<Metrics>) -> Self {
-        let (views, leads, shutdown) =
-            (api.replica.views.clone(), api.replica.leads.clone(), api.replica.shutdown.clone());
-        Self { views, leads, api: Arc::clone(&api.data_plane.api), metrics: Arc::clone(metrics), shutdown }
+    pub(crate) fn new(replica: &Replica, api: Arc<dyn Api>, metrics: &Arc<Metrics>) -> Self {
+        let (views, leads, shutdown) = (replica.views.clone(), replica.leads.clone(), replica.shutdown.clone());
+        Self { views, leads, api, metrics: Arc::clone(metrics), shutdown }
     }
 
     /// Runs a controller until the member stops. `wanted` has the keys that no watch gives, and `call` does the controller's IO.

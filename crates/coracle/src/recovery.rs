@@ -73,6 +73,7 @@ pub fn recover(directory: &Path, member: Option<u64>) -> Result<Recovered, Error
         let message = format!("{} is not a cluster's data directory", directory.display());
         return Err(Error::new(ErrorKind::Invalid, message));
     }
+    crate::member_file::MemberFile::check_is_full(directory, "it has no state to recover")?;
     let whole = DataDirectory::open(directory, None)?;
     let (mut survivors, mut unreadable) = (Vec::new(), Vec::new());
     for folder in whole.member_folders()? {

@@ -252,7 +252,9 @@ fn docker_logins(image: &str) -> Vec<Login> {
 
 fn docker_config() -> Option<PathBuf> {
     let folder = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
-    let folder = folder.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".docker")))?;
+    let folder = folder.or_else(|| {
+        Some(PathBuf::from(std::env::var_os(if cfg!(windows) { "USERPROFILE" } else { "HOME" })?).join(".docker"))
+    })?;
     Some(folder.join("config.json"))
 }
 

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use coracle_api::Status;
-use coracle_base::{Instant, Now};
+use coracle_base::{Instant, Now, wire};
+use coracle_engine::worker::{Call, Position};
 use coracle_engine::{
     ControlPlane, Input, Interrupted, Proposal, ProposalOutcome, Published, QuorumLoss, Readiness, Wait, Waited,
 };
@@ -32,10 +33,14 @@ pub(crate) struct Replica {
     pub(crate) brain: inbox::Sender,
     /// The published views. Empty until the member is current, and closed when its brain ends.
     pub(crate) views: watch::Receiver<View>,
+    /// The views that route this member's traffic. Unlike `views`, they have the stored state while a starting member finds no majority.
+    pub(crate) local_views: watch::Receiver<View>,
     /// Whether this member leads and its controllers run.
     pub(crate) leads: watch::Receiver<bool>,
     /// Cancelled when this member stops.
     pub(crate) shutdown: CancellationToken,
+    /// Whether the member is a worker. Its views have only its own objects, and it writes with [`Self::call`].
+    pub(crate) is_worker: bool,
     readiness: AtomicU8,
     quorum_loss: watch::Sender<Option<QuorumLoss>>,
     last: watch::Sender<Last>,
@@ -53,6 +58,7 @@ struct Last {
 #[derive(Debug)]
 pub(crate) struct Publisher {
     views: watch::Sender<View>,
+    local_views: watch::Sender<View>,
     leads: watch::Sender<bool>,
 }
 
@@ -70,12 +76,38 @@ impl Publisher {
             // Nothing waits for this value.
             false
         });
+        if plane.current_view().is_some() || loss.is_some() {
+            self.local_views.send_if_modified(|current| follow(current, plane.view()));
+        }
         if let Some(view) = plane.current_view() {
             self.views.send_if_modified(|current| follow(current, view));
         }
         // The readiness lets requests skip the read barrier, so it follows the view.
         replica.readiness.store(plane.readiness() as u8, Ordering::Release);
     }
+
+    /// Publishes a worker's objects, with the position of the full member that it follows, or the reason why it follows none.
+    pub(crate) fn publish_mirror(&self, replica: &Replica, view: &View, source: Result<&Position, QuorumLoss>) {
+        let (position, loss) = (source.as_ref().ok().copied(), source.err());
+        replica.quorum_loss.send_if_modified(|current| std::mem::replace(current, loss) != *current);
+        replica.last.send_modify(|last| {
+            follow(&mut last.view, view);
+            last.leader = position.and_then(|position| position.leader);
+            if let Some(position) = position {
+                last.voters.clone_from(&position.voters);
+            }
+        });
+        self.local_views.send_if_modified(|current| follow(current, view));
+        if position.is_some() {
+            self.views.send_if_modified(|current| follow(current, view));
+            replica.readiness.store(Readiness::Current as u8, Ordering::Release);
+        }
+    }
+}
+
+/// Whether a view is the cluster's state, and not the empty one of a starting member.
+pub(crate) fn has_state(view: &View) -> bool {
+    view.total_bytes() > 0
 }
 
 /// Replaces a view of another revision, and returns whether it did.
@@ -113,18 +145,21 @@ impl Replica {
     /// The replica of a brain that has not stepped yet.
     pub(crate) fn new(clock: Clock, brain: inbox::Sender, shutdown: CancellationToken) -> (Self, Publisher) {
         let empty = Store::new(StoreOptions::default()).view();
-        let (views, leads) = (watch::channel(empty.clone()), watch::channel(false));
+        let (views, local_views) = (watch::channel(empty.clone()), watch::channel(empty.clone()));
+        let leads = watch::channel(false);
         let replica = Self {
             clock,
             brain,
             views: views.1,
+            local_views: local_views.1,
             leads: leads.1,
             shutdown,
+            is_worker: false,
             readiness: AtomicU8::new(Readiness::Starting as u8),
             quorum_loss: watch::Sender::new(None),
             last: watch::Sender::new(Last { view: empty, leader: None, voters: Vec::new() }),
         };
-        (replica, Publisher { views: views.0, leads: leads.0 })
+        (replica, Publisher { views: views.0, local_views: local_views.0, leads: leads.0 })
     }
 
     /// The time.
@@ -137,9 +172,20 @@ impl Replica {
         self.views.borrow().clone()
     }
 
+    /// The newest of [`Self::local_views`].
+    pub(crate) fn local_view(&self) -> View {
+        self.local_views.borrow().clone()
+    }
+
     /// Whether this member has caught up since its start. Ask before [`Self::view`], which is empty until then.
     pub(crate) fn is_current(&self) -> bool {
         self.readiness() != Readiness::Starting
+    }
+
+    /// Refuses on a worker what needs the cluster's keys or its whole state.
+    pub(crate) fn check_is_full(&self) -> Result<(), Status> {
+        let message = "this machine is a worker, which only runs pods; use a member that joined without --worker";
+        if self.is_worker { Err(Status::failure(403, Some(coracle_api::Reason::Forbidden), message)) } else { Ok(()) }
     }
 
     /// The leader that this member knows of, and the voters.
@@ -177,6 +223,13 @@ impl Replica {
         self.barrier().await.map_err(|why| why.read_status())
     }
 
+    /// Has a full member answer a worker's call. Afterwards the view has the call's effect.
+    pub(crate) async fn call<T: serde::de::DeserializeOwned>(&self, call: Call) -> Result<T, Status> {
+        let (reply, answer) = oneshot::channel();
+        self.brain.send(Message::Call(call, reply)).await;
+        wire::decode(&answer.await.map_err(|_| stopping())??).map_err(Status::internal)
+    }
+
     /// Proposes a transaction once.
     pub(crate) async fn propose(&self, transaction: Transaction) -> Proposed {
         self.finish(Proposal::once(self, self.now().mono, transaction)).await
@@ -188,6 +241,7 @@ impl Replica {
     }
 
     async fn finish(&self, (mut proposal, mut step): (Proposal, ControlFlow<Proposed, Wait>)) -> Proposed {
+        self.check_is_full()?;
         loop {
             step = match step {
                 ControlFlow::Continue(wait) => proposal.resume(self, self.wait(wait).await),
@@ -224,6 +278,10 @@ impl Replica {
     }
 
     async fn barrier(&self) -> Result<(), Interrupted> {
+        if self.is_worker {
+            let failed = |_| self.quorum_loss().map_or(Interrupted::TimedOut, Interrupted::QuorumLost);
+            return self.call(Call::Read).await.map_err(failed);
+        }
         let (reply, readable) = oneshot::channel();
         if !self.brain.send(Message::Read(reply)).await {
             return Err(Interrupted::Closed);

@@ -5,14 +5,12 @@ use std::collections::BTreeSet;
 use coracle_api::resources::NODES;
 use coracle_api::{Method, ObjectKey, Request, UserInfo};
 use coracle_node::NodeConfig;
-use coracle_runtime::FUNCTIONS_ANNOTATION;
+use coracle_runtime::{FUNCTIONS_ANNOTATION, HOST_SERVICE_LABEL};
 use coracle_store::View;
 use serde_json::{Map, Value, json};
 
 /// The port of a host's Service, and of its pods.
 pub(crate) const PORT: u16 = 80;
-/// With a Service's name, the label of the nodes whose host has that service.
-const NODE_LABEL: &str = "service.coracle.dev/";
 /// The label of a Service's pods.
 const POD_LABEL: &str = "coracle.dev/host-service";
 
@@ -29,13 +27,13 @@ pub(crate) fn describe<'a>(
 ) {
     let names = functions.map(String::as_str).collect::<Vec<_>>().join(",");
     config.annotations.extend((!names.is_empty()).then(|| (FUNCTIONS_ANNOTATION.to_owned(), names)));
-    config.labels.extend(services.iter().map(|name| (format!("{NODE_LABEL}{name}"), "true".to_owned())));
+    config.labels.extend(services.iter().map(|name| (format!("{HOST_SERVICE_LABEL}{name}"), "true".to_owned())));
 }
 
 /// The request that removes from a Node what only an earlier start of its host had. The agent adds metadata, and never removes any.
 pub(crate) fn withdrawal(view: &View, config: &NodeConfig) -> Option<Request> {
     let node = view.object(&ObjectKey::new(NODES, "", &config.name))?;
-    let is_stale = |label: &&String| label.starts_with(NODE_LABEL) && !config.labels.contains_key(*label);
+    let is_stale = |label: &&String| label.starts_with(HOST_SERVICE_LABEL) && !config.labels.contains_key(*label);
     let labels: Map<_, _> =
         node.metadata().labels.keys().filter(is_stale).map(|label| (label.clone(), Value::Null)).collect();
     let functions = json!(config.annotations.get(FUNCTIONS_ANNOTATION));
@@ -58,7 +56,7 @@ pub(crate) fn applications(name: &str) -> [Request; 2] {
             "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"},
         },
     });
-    let pod = json!({"nodeSelector": {format!("{NODE_LABEL}{name}"): "true"}, "containers": [container]});
+    let pod = json!({"nodeSelector": {format!("{HOST_SERVICE_LABEL}{name}"): "true"}, "containers": [container]});
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata,
         "spec": {"selector": labels, "ports": [{"name": "http", "port": PORT}]}});
     let daemon_set = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata,

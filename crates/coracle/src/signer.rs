@@ -2,13 +2,18 @@
 
 mod certificate;
 
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use coracle_api::Revision;
 use coracle_apiserver::X509Parser;
-use coracle_engine::member_controller::{Issue, Requested, Signer};
+use coracle_engine::member_controller::{Issue, Requested, Signer, TokenSecrets};
 use futures_util::stream;
+use serde_json::Value;
 use x509_parser::prelude::{FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest};
 
+use crate::api_server::ApiServer;
 use crate::reconciler::Reconciler;
 use crate::tls::{Authority, CERTIFICATE_DAYS};
 
@@ -21,16 +26,31 @@ pub(crate) const PARSER: X509Parser = X509Parser {
 };
 
 /// Runs until the member stops.
-pub(crate) async fn run(reconciler: Reconciler, authority: Authority) {
-    reconciler
-        .run(Signer { parse: requested }, stream::empty(), |asked| std::future::ready(issue(&authority, &asked)))
-        .await;
+pub(crate) async fn run(reconciler: Reconciler, api: Arc<ApiServer>) {
+    let sign = |asked: Issue| issue(&api.keyring.identity().authority, api.replica.view().revision(), &asked);
+    reconciler.run(Signer { parse: requested }, stream::empty(), |asked| std::future::ready(sign(asked))).await;
 }
 
-fn issue(authority: &Authority, Issue { request, usages, seconds }: &Issue) -> Result<String, String> {
+/// Signs the tokens of Secrets until the member stops.
+pub(crate) async fn fill_secrets(reconciler: Reconciler, api: Arc<ApiServer>) {
+    let data = |(namespace, claims): (String, Value)| {
+        let identity = api.keyring.identity();
+        let token = identity.token_key.sign(&claims).ok()?;
+        let data = [("ca.crt", &identity.authority.certificate), ("namespace", &namespace), ("token", &token)];
+        Some(data.into_iter().map(|(name, text)| (name, BASE64_STANDARD.encode(text))).collect())
+    };
+    reconciler.run(TokenSecrets, stream::empty(), |asked| std::future::ready(data(asked))).await;
+}
+
+fn issue(
+    authority: &Authority,
+    revision: Revision,
+    Issue { request, usages, seconds }: &Issue,
+) -> Result<String, String> {
     let validity = time::Duration::seconds(*seconds).min(time::Duration::days(CERTIFICATE_DAYS));
     let usages: Vec<&str> = usages.iter().map(String::as_str).collect();
-    let pem = certificate::issue(authority, &parse(request)?, &usages, validity).map_err(|error| error.to_string())?;
+    let pem = certificate::issue(authority, &parse(request)?, &usages, validity, revision)
+        .map_err(|error| error.to_string())?;
     Ok(BASE64_STANDARD.encode(pem))
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
-use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, NAMESPACES, SERVICES};
+use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, NAMESPACES, NODES, SERVICES};
 use coracle_base::{Rng, Timestamp};
 use coracle_disk::{DataDirectory, Life, has_log};
 use coracle_engine::MemberRecord;
@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::audit::AuditLog;
 use crate::clock::Clock;
 use crate::identity::Identity;
+use crate::keyring::Keyring;
 use crate::member::{Member, Process};
 use crate::member_file::MemberFile;
 use crate::tls::random_token;
@@ -104,7 +105,7 @@ pub(crate) fn start(mut options: ClusterBuilder) -> BoxFuture<'static, Result<Cl
             privileged,
             faults: options.allows_faults.then(Arc::default),
             settings: options,
-            identity: Arc::new(identity),
+            keyring: Arc::new(Keyring::new(identity, directory.clone())),
             directory,
             clock,
             rng: Mutex::new(rng),
@@ -164,8 +165,20 @@ fn begin(process: &Process, members: &mut BTreeMap<MemberId, Member>, listeners:
 
 /// Waits for the bootstrap, and starts all other parts of the members.
 async fn complete(process: &Process, cluster: &Cluster, mut listeners: Listeners) -> Result<(), Error> {
-    cluster.until_bootstrapped(process.settings.start_timeout.unwrap_or(START_WAIT)).await?;
-    cluster.list_members().await?;
+    let mut bootstrapped =
+        std::pin::pin!(cluster.until_bootstrapped(process.settings.start_timeout.unwrap_or(START_WAIT)));
+    tokio::select! {
+        biased;
+        ended = &mut bootstrapped => ended?,
+        Some(id) = alone(process, cluster) => {
+            cluster.start_node(id).await?;
+            bootstrapped.await?;
+        }
+    }
+    let is_worker = process.worker().is_some();
+    if !is_worker {
+        cluster.list_members().await?;
+    }
     let asked = &process.settings.cluster_settings;
     if !asked.is_empty() {
         let asked = serde_json::to_vec(asked).unwrap_or_default();
@@ -175,7 +188,19 @@ async fn complete(process: &Process, cluster: &Cluster, mut listeners: Listeners
         cluster.complete(id, listeners.remove(&id)).await?;
     }
     fake_nodes::make(&process.settings, &cluster.server().api).await?;
+    if is_worker {
+        // The host of a full member applies the Services, and their DaemonSets find this node by its labels.
+        return Ok(());
+    }
     cluster.publish_services(process.settings.start_timeout.unwrap_or(START_WAIT)).await
+}
+
+/// Waits until a restarted member of several machines has found no majority, and its stored state has its node.
+async fn alone(process: &Process, cluster: &Cluster) -> Option<MemberId> {
+    let id = process.peers.network().filter(|_| process.settings.has_node())?.me;
+    let (node, replica) = (ObjectKey::new(NODES, "", &process.name_of(id)), Arc::clone(&cluster.server().replica));
+    replica.local_views.clone().wait_for(|view| view.object(&node).is_some()).await.ok()?;
+    (!replica.is_current()).then_some(id)
 }
 
 /// Whether the bootstrap has created the objects that members and nodes read at their start. The cluster is then usable. The list of members
@@ -283,12 +308,20 @@ async fn open_member_file(
     life: Life,
     address: Option<SocketAddr>,
 ) -> Result<Option<MemberFile>, Error> {
-    let (Some(directory), Some(address), 1) = (directory, address, options.members_or_one()) else { return Ok(None) };
+    let (Some(directory), Some(address), 1) = (directory, address, options.members_or_one()) else {
+        let refuse =
+            |directory: &DataDirectory| MemberFile::check_is_full(directory.path(), "it needs a listening address");
+        return directory.map_or(Ok(()), refuse).map(|()| None);
+    };
     // A member file without keys was asked for, and the answer did not get to the disk.
     let found = MemberFile::read(directory.path())?.filter(|_| life == Life::Known);
     let mut member_file = match (found, &options.join) {
-        (Some(_), Some(join)) if !join.is_for(directory) => {
+        (Some(member_file), Some(join)) if !join.is_for(directory, &member_file) => {
             return Err(Error::new(ErrorKind::Invalid, other_cluster(directory)));
+        }
+        (Some(MemberFile { worker: None, .. }), Some(join)) if join.worker => {
+            let message = "this member has the cluster's keys: remove it, and join as a worker with an empty directory";
+            return Err(Error::new(ErrorKind::Invalid, message));
         }
         (Some(member_file), _) => member_file,
         (None, Some(join)) => {

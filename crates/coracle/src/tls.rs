@@ -3,10 +3,10 @@
 //! Keys come from the operating system's randomness, never from the seeded generator.
 
 use std::net::IpAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use coracle_api::UserInfo;
+use coracle_api::{Revision, UserInfo};
 use coracle_base::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
@@ -16,10 +16,10 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
-use rustls::sign::CertifiedKey;
+use rustls::server::{ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{NamedGroup, RootCertStore};
-
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use time::OffsetDateTime;
 
@@ -41,14 +41,21 @@ pub(crate) const CERTIFICATE_DAYS: i64 = 365;
 const RENEW_BEFORE: Duration = Duration::from_hours(24 * 335);
 /// 2026-12-01, in seconds. This program is younger, so a clock that shows an earlier time is wrong.
 const CLOCK_MIN: i64 = 1_796_083_200;
+/// How many former authorities still verify the API server. rustls accepts six certificates between a server's and a trusted one.
+pub(crate) const LINKS_MAX: usize = 4;
+/// The length of a user's serial number: a one, a revision, and random bytes.
+const SERIAL_BYTES: usize = 18;
 /// Why locks are not poisoned.
 const UNBROKEN: &str = "nothing panics while it holds the lock";
 
 /// A certificate authority: its certificate and its private key, both PEM.
-#[derive(Clone)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Authority {
     pub(crate) certificate: String,
     pub(crate) key: String,
+    /// This authority as its predecessor signed it, then the predecessor's own links; PEM. The API server shows them, so a program
+    /// that has read a former authority once still connects. The former authority gets no trust from them.
+    pub(crate) links: Vec<String>,
 }
 
 impl std::fmt::Debug for Authority {
@@ -61,14 +68,22 @@ impl Authority {
     /// A new authority of this name, valid for ten years from now.
     pub(crate) fn generate(common_name: &str) -> Result<Self, Error> {
         let key = new_key()?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name = name(common_name, None);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages =
-            vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
-        (params.not_before, params.not_after) = validity(10 * 365);
-        let certificate = params.self_signed(&key).map_err(Error::certificate)?;
-        Ok(Self { certificate: certificate.pem(), key: key.serialize_pem() })
+        let certificate = authority_params(common_name).self_signed(&key).map_err(Error::certificate)?;
+        Ok(Self { certificate: certificate.pem(), key: key.serialize_pem(), links: Vec::new() })
+    }
+
+    /// An authority that only verifies.
+    pub(crate) fn without_key(certificate: String) -> Self {
+        Self { certificate, key: String::new(), links: Vec::new() }
+    }
+
+    /// A new authority of this name that replaces this one.
+    pub(crate) fn successor(&self, common_name: &str) -> Result<Self, Error> {
+        let new = Self::generate(common_name)?;
+        let key = KeyPair::from_pem(&new.key).map_err(Error::certificate)?;
+        let link = authority_params(common_name).signed_by(&key, &self.issuer()?).map_err(Error::certificate)?;
+        let links = std::iter::once(link.pem()).chain(self.links.iter().cloned()).take(LINKS_MAX).collect();
+        Ok(Self { links, ..new })
     }
 
     /// Whether the certificate is whole and about the key: both come from files.
@@ -90,10 +105,12 @@ impl Authority {
         request: &str,
         (user, group): (&str, Option<&str>),
         days: i64,
+        revision: Revision,
     ) -> Result<UserCertificate, Error> {
         let mut request = CertificateSigningRequestParams::from_pem(request).map_err(Error::certificate)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = name(user, group);
+        params.serial_number = Some(serial_at(revision)?.to_vec().into());
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         (params.not_before, params.not_after) = validity(days);
@@ -103,19 +120,21 @@ impl Authority {
         Ok(UserCertificate { certificate: certificate.pem(), expires })
     }
 
-    /// Signs a certificate about a key of one's own, for as many days.
-    pub(crate) fn sign_own(
+    /// Signs a certificate about a public key, for as many days. Returns PEM.
+    pub(crate) fn sign(
         &self,
-        key: &KeyPair,
+        key: &impl rcgen::PublicKeyData,
         mut params: CertificateParams,
         days: i64,
-    ) -> Result<CertifiedKey, Error> {
+    ) -> Result<String, Error> {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         (params.not_before, params.not_after) = validity(days);
-        let certificate = params.signed_by(key, &self.issuer()?).map_err(Error::certificate)?;
-        let private = PrivateKeyDer::from_pem_slice(key.serialize_pem().as_bytes()).map_err(|e| Error::tls(&e))?;
-        let chain = vec![CertificateDer::from(certificate.der().to_vec())];
-        CertifiedKey::from_der(chain, private, &provider()).map_err(|e| Error::tls(&e))
+        Ok(params.signed_by(key, &self.issuer()?).map_err(Error::certificate)?.pem())
+    }
+
+    /// The same about a key of one's own.
+    pub(crate) fn sign_own(&self, key: &KeyPair, params: CertificateParams, days: i64) -> Result<CertifiedKey, Error> {
+        certified(&self.sign(key, params, days)?, key)
     }
 
     /// A root store that trusts only this authority.
@@ -137,40 +156,72 @@ impl Authority {
     }
 }
 
-/// The certificate that an API server shows. It is signed anew before it ends, and when the machine's addresses change.
+/// A certificate in PEM together with its key.
+pub(crate) fn certified(certificate: &str, key: &KeyPair) -> Result<CertifiedKey, Error> {
+    let private = PrivateKeyDer::from_pem_slice(key.serialize_pem().as_bytes()).map_err(|e| Error::tls(&e))?;
+    let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|e| Error::tls(&e))?];
+    CertifiedKey::from_der(chain, private, &provider()).map_err(|e| Error::tls(&e))
+}
+
+fn authority_params(common_name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = name(common_name, None);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
+    (params.not_before, params.not_after) = validity(10 * 365);
+    params
+}
+
+/// The certificate that an API server shows. It is signed anew before it ends, and when the machine's addresses or the authority change.
 #[derive(Debug)]
-pub(crate) struct ServerCertificate {
+pub(crate) struct ServerCertificate(Mutex<Shown>);
+
+#[derive(Debug)]
+struct Shown {
     authority: Authority,
-    shown: RwLock<Arc<CertifiedKey>>,
+    addresses: Vec<IpAddr>,
+    certificate: Arc<CertifiedKey>,
+    config: Arc<rustls::ServerConfig>,
+}
+
+impl Shown {
+    fn new(authority: Authority, addresses: &[IpAddr]) -> Result<Self, Error> {
+        let certificate = Arc::new(server_certificate(&authority, addresses)?);
+        let config = server_config(authority.roots()?, Arc::new(SingleCertAndKey::from(Arc::clone(&certificate))))?;
+        Ok(Self { authority, addresses: addresses.to_vec(), certificate, config })
+    }
 }
 
 impl ServerCertificate {
     /// A certificate for the API server's names and these addresses.
     pub(crate) fn new(authority: Authority, addresses: &[IpAddr]) -> Result<Arc<Self>, Error> {
-        let shown = RwLock::new(Arc::new(server_certificate(&authority, addresses)?));
-        Ok(Arc::new(Self { authority, shown }))
+        Ok(Arc::new(Self(Mutex::new(Shown::new(authority, addresses)?))))
     }
 
     /// When the present one ends.
     pub(crate) fn expires(&self) -> Option<Timestamp> {
-        end_of(self.shown.read().expect(UNBROKEN).cert.first()?)
+        end_of(self.0.lock().expect(UNBROKEN).certificate.cert.first()?)
     }
 
     /// Whether it needs [`Self::renew`] at this time.
     pub(crate) fn is_due(&self, now: Timestamp) -> bool {
-        is_due(&self.shown.read().expect(UNBROKEN), now)
+        is_due(&self.0.lock().expect(UNBROKEN).certificate, now)
     }
 
     /// Shows a new one from now on.
     pub(crate) fn renew(&self, addresses: &[IpAddr]) -> Result<(), Error> {
-        let new = Arc::new(server_certificate(&self.authority, addresses)?);
-        *self.shown.write().expect(UNBROKEN) = new;
+        let mut shown = self.0.lock().expect(UNBROKEN);
+        *shown = Shown::new(shown.authority.clone(), addresses)?;
         Ok(())
     }
 
-    /// The TLS configuration of the API server. A client certificate of the authority is optional.
-    pub(crate) fn config(self: &Arc<Self>) -> Result<Arc<rustls::ServerConfig>, Error> {
-        server_config(self.authority.roots()?, Arc::<Self>::clone(self))
+    /// The TLS configuration of the API server under this authority. A client certificate of the authority is optional.
+    pub(crate) fn config(&self, authority: &Authority) -> Result<Arc<rustls::ServerConfig>, Error> {
+        let mut shown = self.0.lock().expect(UNBROKEN);
+        if shown.authority.certificate != authority.certificate {
+            *shown = Shown::new(authority.clone(), &shown.addresses)?;
+        }
+        Ok(Arc::clone(&shown.config))
     }
 }
 
@@ -192,10 +243,21 @@ pub(crate) fn server_config(
     Ok(Arc::new(config))
 }
 
-impl ResolvesServerCert for ServerCertificate {
-    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.shown.read().expect(UNBROKEN)))
-    }
+/// A serial number that states the store's revision at the signing. That orders a certificate and a revocation without any clock.
+pub(crate) fn serial_at(revision: Revision) -> Result<[u8; SERIAL_BYTES], Error> {
+    let mut serial = [1; SERIAL_BYTES];
+    serial[1..9].copy_from_slice(&revision.0.to_be_bytes());
+    provider().secure_random.fill(&mut serial[9..]).map_err(|_| Error::randomness())?;
+    Ok(serial)
+}
+
+/// The revision in a serial number of [`serial_at`]; zero for any other certificate.
+pub(crate) fn signed_at(der: &[u8]) -> Revision {
+    let revision = x509_parser::parse_x509_certificate(der).ok().and_then(|(_, certificate)| {
+        let serial = Some(certificate.raw_serial()).filter(|serial| serial.len() == SERIAL_BYTES)?;
+        serial.strip_prefix(&[1])?.first_chunk().copied()
+    });
+    Revision(revision.map_or(0, u64::from_be_bytes))
 }
 
 /// The end of a certificate's validity. A date after the year 2262 becomes the last [`Timestamp`].
@@ -218,7 +280,11 @@ fn server_certificate(authority: &Authority, addresses: &[IpAddr]) -> Result<Cer
         params.subject_alt_names.push(SanType::DnsName(dns.try_into().map_err(Error::certificate)?));
     }
     params.subject_alt_names.extend(addresses.iter().map(|address| SanType::IpAddress(*address)));
-    authority.sign_own(&key, params, CERTIFICATE_DAYS)
+    let mut signed = authority.sign_own(&key, params, CERTIFICATE_DAYS)?;
+    for link in &authority.links {
+        signed.cert.push(CertificateDer::from_pem_slice(link.as_bytes()).map_err(|e| Error::tls(&e))?);
+    }
+    Ok(signed)
 }
 
 /// A certificate of this host that no authority has signed, and its key.
@@ -237,7 +303,7 @@ pub(crate) fn new_key() -> Result<KeyPair, Error> {
 }
 
 /// The provider of ciphers. As a client it offers X25519 first, because the library's first choice, secp384r1, is far slower.
-#[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
+#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
@@ -366,9 +432,25 @@ pub(crate) mod tests {
         let authority = Authority::generate("coracle-ca").unwrap();
         let client = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
         let client = client.with_root_certificates(authority.roots().unwrap()).with_no_client_auth();
-        let server = ServerCertificate::new(authority, &[]).unwrap().config().unwrap();
+        let server = ServerCertificate::new(authority.clone(), &[]).unwrap().config(&authority).unwrap();
         let agreed = handshake(Arc::new(client), "localhost".try_into().unwrap(), server).await;
         assert_eq!(agreed, (NamedGroup::X25519, HandshakeKind::Full));
+    }
+
+    #[tokio::test]
+    async fn a_client_that_trusts_one_of_the_last_authorities_still_verifies_the_server() {
+        let mut authorities = vec![Authority::generate("ca-0").unwrap()];
+        for number in 0..=LINKS_MAX {
+            authorities.push(authorities[number].successor(&format!("ca-{}", number + 1)).unwrap());
+        }
+        let (certificate, newest) =
+            (ServerCertificate::new(authorities[0].clone(), &[]).unwrap(), &authorities[LINKS_MAX + 1]);
+        assert_eq!(newest.links.len(), LINKS_MAX);
+        for trusted in &authorities[1..] {
+            let client = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+            let client = client.with_root_certificates(trusted.roots().unwrap()).with_no_client_auth();
+            handshake(Arc::new(client), "localhost".try_into().unwrap(), certificate.config(newest).unwrap()).await;
+        }
     }
 
     #[test]
@@ -389,11 +471,12 @@ pub(crate) mod tests {
     fn a_users_certificate_says_what_was_asked_for_and_nothing_of_the_request() {
         let authority = Authority::generate("coracle-ca").unwrap();
         let request = CertificateRequest::generate().unwrap();
-        let signed = authority.sign_user(&request.text, ("jane", Some("team")), 30).unwrap();
+        let signed = authority.sign_user(&request.text, ("jane", Some("team")), 30, Revision(7)).unwrap();
         let der = CertificateDer::from_pem_slice(signed.certificate.as_bytes()).unwrap();
         let user = user_of(&der).unwrap();
         assert_eq!((user.name.as_str(), user.groups), ("jane", vec!["team".into(), "system:authenticated".into()]));
-        assert!(authority.sign_user("no request", ("jane", None), 30).is_err());
+        assert!(authority.sign_user("no request", ("jane", None), 30, Revision(7)).is_err());
+        assert_eq!(signed_at(&der), Revision(7));
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Byte streams between a client and a pod: logs, commands, port-forwards, and requests passed on.
+//! Byte streams between a client and a pod: logs, commands, port-forwards, and requests passed on. Members also ask each
+//! other for images and volumes this way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +11,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use coracle_api::resources::PODS;
-use coracle_api::{ObjectKey, Reason, Status, Uid};
+use coracle_api::{ObjectKey, Reason, Status, Uid, UserInfo};
 use coracle_apiserver::{LogOptions, SessionStreams, TunnelSpec};
+use coracle_network::dialer::is_fake;
 use coracle_network::tunnel::{self, port_forward, proxy, session};
 use coracle_raft::MemberId;
 use coracle_runtime::{SessionKind, SessionSpec};
-use futures_util::{StreamExt as _, stream};
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::Response;
 use http::request::Parts;
 use serde_json::Value;
@@ -24,11 +27,17 @@ use crate::http::HttpServer;
 use crate::http::Outside;
 use crate::http::fair::StreamPermit;
 use crate::logs::{Instance, LogQuery, LogStore};
-use crate::peers::Network;
+use crate::peers::{Network, Peers};
+use crate::transfer::{self, Chunks, Remote};
 
 /// The WebSocket subprotocols of a log: bytes, or text for browsers. A client that names nothing gets bytes.
 const LOG_PROTOCOLS: [&str; 2] = ["binary.k8s.io", BASE64_LOG];
 const BASE64_LOG: &str = "base64.binary.k8s.io";
+
+/// How long a member that is still heard may send nothing of an image or a volume. Docker prepares a whole archive first.
+const TRANSFER_STALL: Duration = Duration::from_mins(10);
+/// The largest refusal of such a request.
+const REFUSAL_BYTES_MAX: usize = 64 << 10;
 
 /// Connects a client to its tunnel. The body belongs to a proxied request.
 pub(crate) async fn respond(
@@ -41,13 +50,14 @@ pub(crate) async fn respond(
     let plane = || Arc::clone(&server.api.data_plane);
     let permit = permit.map(|permit| permit as _);
     match tunnel {
-        TunnelSpec::Log { pod: (namespace, name, uid), container, options, .. } => {
-            let log = log(server, &namespace, &name, &uid, &container, options)?;
+        TunnelSpec::Log { pod: (namespace, name, uid), container, options, node } => {
+            let log = log(server, &node, &namespace, &name, &uid, &container, options)?;
             match websocket {
                 Some(websocket) => in_messages(websocket, log, server.access.requests.limits().stall, permit),
                 None => Ok(text(log)),
             }
         }
+        TunnelSpec::NodeMetrics { node, path } => node_metrics(server, &node, &path, parts),
         TunnelSpec::PortForward { node, pod: (_, name, uid), ports } => {
             let target = port_forward::Target { plane: plane(), node, name, uid, permit };
             port_forward::respond(target, ports, websocket, parts)
@@ -73,19 +83,89 @@ pub(crate) async fn respond(
     }
 }
 
+/// A page of the metrics of a node of this process.
+pub(crate) fn node_metrics(
+    server: &HttpServer,
+    node: &str,
+    path: &str,
+    parts: &Parts,
+) -> Result<Response<Body>, Status> {
+    let view = server.replica.view();
+    if server.api.data_plane.pods.runtime(node).is_none() && !is_fake(&view, node) {
+        let message = format!("no running member has the metrics of node {node:?}");
+        return Err(Status::failure(503, Some(Reason::ServiceUnavailable), message));
+    }
+    let page = server.api.nodes.usage.page(&view, node, path, server.replica.now())?;
+    Ok(crate::http::body::respond(page, parts))
+}
+
 /// The remote member that must serve a tunnel, if any. A proxied request needs none, because the Dialer reaches a pod from every member.
 pub(crate) fn elsewhere(server: &HttpServer, tunnel: &TunnelSpec) -> Option<(Arc<Network>, MemberId)> {
     match tunnel {
-        TunnelSpec::Log { node, .. } | TunnelSpec::PortForward { node, .. } | TunnelSpec::Session { node, .. } => {
-            server.api.peers.elsewhere(node)
-        }
+        TunnelSpec::NodeMetrics { node, .. }
+        | TunnelSpec::Log { node, .. }
+        | TunnelSpec::PortForward { node, .. }
+        | TunnelSpec::Session { node, .. } => server.api.peers.elsewhere(node),
         _ => None,
     }
+}
+
+impl Remote for Peers {
+    fn has(&self, node: &str) -> bool {
+        self.elsewhere(node).is_some()
+    }
+
+    fn is_away(&self, node: &str) -> bool {
+        self.is_silent(node)
+    }
+
+    fn ask(
+        self: Arc<Self>,
+        node: String,
+        (method, path, body): (http::Method, String, Bytes),
+    ) -> BoxFuture<'static, Result<Chunks, String>> {
+        Box::pin(async move {
+            let (network, member) = self.elsewhere(&node).ok_or("it is no member of the cluster")?;
+            // Only a full member can tell whether a worker may have the files of another worker.
+            let member =
+                if network.is_worker() && !network.roster.is_full(member) { network.upstream().await? } else { member };
+            let request = http::Request::builder().method(method).uri(path).body(());
+            let (mut parts, ()) = request.map_err(|error| error.to_string())?.into_parts();
+            let user = UserInfo::admin("system:coracle:transfers");
+            let asked = while_heard(&self, &node, network.pass_on(member, &user, &mut parts, body.into(), None)).await;
+            let response = asked.map_err(|error| error.to_string())?.map_err(|status| status.message)?;
+            let code = response.status();
+            let chunks =
+                stream::try_unfold((response.into_body().into_data_stream(), self, node), |state| async move {
+                    let (mut body, peers, node) = state;
+                    let chunk = while_heard(&peers, &node, body.try_next()).await?.map_err(std::io::Error::other)?;
+                    Ok::<_, std::io::Error>(chunk.map(|chunk| (chunk, (body, peers, node))))
+                });
+            if code.is_success() {
+                return Ok(chunks.boxed());
+            }
+            let refusal = transfer::whole(chunks.boxed(), REFUSAL_BYTES_MAX).await?;
+            let refusal: Value = serde_json::from_slice(&refusal).unwrap_or_default();
+            Err(refusal["message"].as_str().map_or_else(|| format!("it answers {code}"), str::to_owned))
+        })
+    }
+}
+
+/// Waits for a step of a transfer. A machine that sleeps closes no connection, so only its silence shows the failure.
+async fn while_heard<T>(peers: &Peers, node: &str, step: impl Future<Output = T>) -> std::io::Result<T> {
+    let (mut step, began) = (std::pin::pin!(step), tokio::time::Instant::now());
+    while !peers.is_silent(node) && began.elapsed() < TRANSFER_STALL {
+        if let Ok(done) = tokio::time::timeout(Duration::from_secs(1), &mut step).await {
+            return Ok(done);
+        }
+    }
+    Err(std::io::Error::new(std::io::ErrorKind::TimedOut, "it does not answer"))
 }
 
 /// The log of a container as text, chunk by chunk.
 fn log(
     server: &Arc<HttpServer>,
+    node: &str,
     namespace: &str,
     name: &str,
     uid: &Uid,
@@ -99,6 +179,10 @@ fn log(
         query.instance = Instance::Ended(1);
     }
     let Some(reader) = LogStore::read(&server.logs, query.clone(), server.replica.now()) else {
+        if server.api.data_plane.pods.runtime(node).is_none() && !is_fake(&server.replica.view(), node) {
+            let message = format!("no running member has the logs of node {node:?}");
+            return Err(Status::failure(503, Some(Reason::ServiceUnavailable), message));
+        }
         if previous || query.instance != Instance::Current {
             let message = format!("previous terminated container {container:?} in pod {name:?} not found");
             return Err(Status::bad_request(message));

@@ -2,44 +2,56 @@
 //! decides nothing.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coracle_apiserver::{ContainerRates, NodeUsage, Rates};
 use coracle_base::Now;
 use coracle_node::Heartbeat;
+use coracle_os::machine;
 use coracle_runtime::Usage;
 
-use crate::system::{self, Memory};
-
-/// The ticks a second of `/proc/stat`: `USER_HZ`, the same on every Linux.
-const TICKS: u64 = 100;
+pub(crate) mod pages;
 
 /// The readings of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Book {
-    nodes: Mutex<BTreeMap<String, Page>>,
+    nodes: Mutex<BTreeMap<String, Readings>>,
 }
 
 /// A node's.
 #[derive(Debug)]
-struct Page {
+struct Readings {
     /// When the next reading of its containers was asked for.
     asked: Now,
     last: Option<Reading>,
     rates: Option<NodeUsage>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Reading {
     at: Now,
     machine: Option<Usage>,
     containers: BTreeMap<String, Usage>,
+    /// For each pod with a running container, the nanoseconds of its ended ones. Prometheus takes a falling sum for a new start.
+    ended: BTreeMap<String, u64>,
+}
+
+impl Reading {
+    /// The value of `ended` for the next reading.
+    fn ended_before(&self, next: &BTreeMap<String, Usage>) -> BTreeMap<String, u64> {
+        let mut ended = self.ended.clone();
+        for (id, usage) in self.containers.iter().filter(|(id, _)| !next.contains_key(*id)) {
+            let sum = ended.entry(pod_and_name(id).unwrap_or_default().0.to_owned()).or_default();
+            *sum = sum.saturating_add(usage.cpu_nanos);
+        }
+        ended.retain(|pod, _| next.range(pod.clone()..).next().is_some_and(|(id, _)| id.starts_with(pod)));
+        ended
+    }
 }
 
 impl Book {
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Page>> {
+    fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Readings>> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -47,16 +59,17 @@ impl Book {
     /// and otherwise the sum of its containers.
     pub(crate) fn record(&self, node: &str, now: Now, heartbeat: &Heartbeat, machine: Option<Usage>) {
         let mut nodes = self.nodes();
-        let Some(page) = nodes.get_mut(node) else {
-            nodes.insert(node.to_owned(), Page { asked: now, last: None, rates: None });
+        let Some(readings) = nodes.get_mut(node) else {
+            nodes.insert(node.to_owned(), Readings { asked: now, last: None, rates: None });
             return;
         };
-        let at = std::mem::replace(&mut page.asked, now);
-        let reading = Reading { at, machine, containers: heartbeat.usage.clone() };
-        if let Some(last) = &page.last {
-            page.rates = rates(node, last, &reading).or(page.rates.take());
+        let at = std::mem::replace(&mut readings.asked, now);
+        let ended = readings.last.as_ref().map(|last| last.ended_before(&heartbeat.usage)).unwrap_or_default();
+        let reading = Reading { at, machine, containers: heartbeat.usage.clone(), ended };
+        if let Some(last) = &readings.last {
+            readings.rates = rates(node, last, &reading).or(readings.rates.take());
         }
-        page.last = Some(reading);
+        readings.last = Some(reading);
     }
 
     /// Whether a node was measured before.
@@ -71,7 +84,7 @@ impl Book {
 
     /// The usage of all nodes.
     pub(crate) fn all(&self) -> Vec<NodeUsage> {
-        self.nodes().values().filter_map(|page| page.rates.clone()).collect()
+        self.nodes().values().filter_map(|readings| readings.rates.clone()).collect()
     }
 }
 
@@ -88,8 +101,8 @@ fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
         .containers
         .iter()
         .filter_map(|(id, after)| {
-            // `<pod>/<container>/<instance>`: a restarted container counts from zero.
-            let (pod, name) = id.rsplit_once('/')?.0.rsplit_once('/')?;
+            // A restarted container has another id, and counts from zero.
+            let (pod, name) = pod_and_name(id)?;
             let rates = between(last.containers.get(id)?, after);
             Some(ContainerRates { pod: pod.into(), name: name.to_owned(), rates })
         })
@@ -104,24 +117,21 @@ fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
     Some(NodeUsage { node: node.to_owned(), at: now.at.wall, window, rates: whole, containers })
 }
 
+/// The first two parts of `<pod>/<container>/<instance>`.
+fn pod_and_name(id: &str) -> Option<(&str, &str)> {
+    id.rsplit_once('/')?.0.rsplit_once('/')
+}
+
 fn a_second(nanos: u64, window: Duration) -> u64 {
     let rate = u128::from(nanos) * 1_000_000_000 / window.as_nanos().max(1);
     u64::try_from(rate).unwrap_or(u64::MAX)
 }
 
-/// The machine's CPU time since boot, and its used memory without reclaimable pages. `None` if the system does not report them.
+/// The machine's CPU time, and its used memory without reclaimable pages. `None` if the system does not report them.
 pub(crate) fn machine() -> Option<Usage> {
-    read(&fs::read_to_string("/proc/stat").ok()?, system::memory()?)
-}
-
-fn read(stat: &str, memory: Memory) -> Option<Usage> {
-    // user, nice, system, idle, waiting, interrupts, soft interrupts (`proc_stat(5)`); all but the fourth and fifth are work.
-    let counts = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().map(|count| count.parse::<u64>().ok());
-    let counts = counts.take(7).collect::<Option<Vec<u64>>>()?;
-    let ticks: u64 =
-        counts.iter().enumerate().filter(|(place, _)| !matches!(place, 3 | 4)).map(|(_, ticks)| ticks).sum();
+    let memory = machine::memory()?;
     let memory_bytes = memory.capacity.saturating_sub(memory.available);
-    Some(Usage { cpu_nanos: ticks * (1_000_000_000 / TICKS), memory_bytes, ..Usage::default() })
+    Some(Usage { cpu_nanos: machine::cpu_nanos()?, memory_bytes, ..Usage::default() })
 }
 
 #[cfg(test)]
@@ -143,6 +153,20 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_keeps_the_time_of_its_ended_containers_while_one_runs() {
+        let book = Book::default();
+        let ended_after = |containers: &[_]| {
+            book.record("n", at(0), &using(containers), None);
+            book.nodes()["n"].last.as_ref().and_then(|last| last.ended.get("u").copied())
+        };
+        ended_after(&[]);
+        assert_eq!(ended_after(&[("u/web/0", 5, 0), ("u/side/0", 7, 0)]), None);
+        assert_eq!(ended_after(&[("u/web/0", 6, 0)]), Some(7));
+        assert_eq!(ended_after(&[("u/web/1", 1, 0)]), Some(13));
+        assert_eq!(ended_after(&[("v/web/0", 1, 0)]), None);
+    }
+
+    #[test]
     fn rates_are_those_between_the_last_two_readings_of_the_same_instance() {
         let book = Book::default();
         book.record("n", at(0), &using(&[]), None);
@@ -157,14 +181,5 @@ mod tests {
         assert_eq!(usage.rates, rates, "a node that is no machine uses what its containers use");
         book.forget("n");
         assert!(book.all().is_empty());
-    }
-
-    #[test]
-    fn a_machine_uses_what_is_not_idle_and_not_to_be_had_back() {
-        let stat = "cpu  100 1 50 5000 9 2 3 0 0 0\ncpu0 1 1 1 1 1 1 1 0 0 0\n";
-        let memory = Memory { capacity: 1000 << 10, available: 400 << 10 };
-        let used = read(stat, memory).unwrap();
-        assert_eq!((used.cpu_nanos, used.memory_bytes), (1_560_000_000, 600 << 10));
-        assert_eq!(read("intr 1", memory), None);
     }
 }

@@ -1,18 +1,197 @@
-//! The disk work for the folders of a node's local volumes, as the pure [`VolumeFolders`] asks for it.
+//! The disk and network work for a node's local volumes, as the pure [`VolumeFolders`] and [`VolumeMoves`] ask for it.
 
+pub(crate) mod archive;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io;
+use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
+use coracle_api::ObjectKey;
+use coracle_api::resources::PERSISTENT_VOLUMES;
+use coracle_api::storage::{FOLDER, attribute};
 use coracle_disk::folders::{create_private_dir, remove_dir};
-use coracle_engine::member_controller::{FolderCall, Found, VolumeFolders};
+use coracle_engine::member_controller::{FolderCall, Found, MoveCall, VolumeFolders, VolumeMoves};
 use futures_util::{TryFutureExt as _, stream};
+use http::Method;
 use tempfile::TempDir;
 
-use crate::ClusterBuilder;
 use crate::claims::{self, VOLUMES};
 use crate::reconciler::Reconciler;
+use crate::transfer::{self, Chunks, Link, VOLUME_FILES, blocking};
+
+/// The folders of a data directory for files on their way into a volume, for the archives of restores, and for the marks of the
+/// volumes that `snapshot restore` has made.
+pub(crate) const STAGING: &str = "volumes-staging";
+const UPLOADS: &str = "volumes-uploads";
+pub(crate) const RESTORED: &str = "volumes-restored";
+
+/// The largest piece of a restore's upload.
+pub(crate) const UPLOAD_PIECE_BYTES_MAX: usize = 1 << 20;
+/// How long an abandoned upload stays. The next upload or start removes it after that.
+const UPLOAD_KEPT: Duration = Duration::from_hours(24);
+
+/// The folders of this process's nodes, by the nodes' names.
+#[derive(Debug, Default)]
+pub(crate) struct VolumeNodes(RwLock<BTreeMap<String, Arc<Folders>>>);
+
+/// One member's access to the files of the cluster's local volumes. Each error is the reason of a failure.
+#[derive(Clone, Debug)]
+pub(crate) struct Volumes {
+    pub(crate) link: Link,
+    pub(crate) nodes: Arc<VolumeNodes>,
+}
+
+impl Volumes {
+    /// Runs the controllers of this member's node until the member stops, and then removes the temporary volumes.
+    pub(crate) async fn run(self, folders: Folders, (of_folders, of_moves): (Reconciler, Reconciler)) {
+        let (node, folders) = (self.link.node.clone(), Arc::new(folders));
+        self.nodes.0.write().unwrap_or_else(PoisonError::into_inner).insert(node.clone(), Arc::clone(&folders));
+        let directory = folders.directory.clone();
+        let restored = blocking(move || Ok(directory.as_deref().map(after_start).unwrap_or_default())).await;
+        let moves = VolumeMoves::new(node.clone(), restored.unwrap_or_default());
+        let call = |call| folders.call(call).map_err(|error| error.to_string());
+        tokio::join!(
+            of_folders.run(VolumeFolders { node: node.clone(), parent: VOLUMES }, stream::empty(), call),
+            of_moves.run(moves, stream::empty(), |(name, call)| self.call(&folders, name, call)),
+        );
+        self.nodes.0.write().unwrap_or_else(PoisonError::into_inner).remove(&node);
+        if let Some(temporary) = folders.temporary.get()
+            && let Err(error) = folders.remove(temporary.path().join(VOLUMES)).await
+        {
+            tracing::warn!(%error, "cannot remove the temporary volumes");
+        }
+    }
+
+    async fn call(&self, folders: &Folders, name: String, call: MoveCall) -> Result<String, String> {
+        let root = folders.root().map_err(|error| error.to_string())?;
+        let (folder, staging) = (root.join(VOLUMES).join(&name), root.join(STAGING).join(&name));
+        let path = folder.to_str().ok_or("the data directory's path is not UTF-8")?.to_owned();
+        let done = match call {
+            MoveCall::CatchUp => return self.link.catch_up().await.map(|()| path),
+            MoveCall::Copy(from) => {
+                let files =
+                    self.files(&from, &name).await.map_err(|why| format!("node {from:?} sends no files: {why}"))?;
+                blocking(move || match archive::unpack(transfer::reader(files), &staging)? {
+                    summary if summary.has_changed => Err(io::Error::other("the files changed during the copy")),
+                    _ => Ok(()),
+                })
+                .await
+            }
+            MoveCall::Unpack(id) => {
+                let upload = upload_file(&root, &id)?;
+                blocking(move || archive::unpack(io::BufReader::new(fs::File::open(upload)?), &staging).map(drop)).await
+            }
+            MoveCall::Install => blocking(move || install(&staging, &folder)).await,
+            MoveCall::Tidy(id) => {
+                let files = upload_file(&root, &id).into_iter().chain([root.join(RESTORED).join(&name)]);
+                let files: Vec<PathBuf> = files.filter(|file| file.exists()).collect();
+                blocking(move || remove_dir(&staging).and_then(|()| files.iter().try_for_each(|file| unlink(file))))
+                    .await
+            }
+            MoveCall::Remove => folders.call(FolderCall::Remove(folder)).await.map(drop),
+        };
+        done.map(|()| path).map_err(|error| archive::sentence(&error))
+    }
+
+    fn folders(&self, node: &str) -> Result<Arc<Folders>, String> {
+        let found = self.nodes.0.read().unwrap_or_else(PoisonError::into_inner).get(node).cloned();
+        found.ok_or_else(|| format!("no running member keeps the volumes of node {node:?}"))
+    }
+
+    /// The archive of a volume's files on its node.
+    pub(crate) async fn files(&self, node: &str, name: &str) -> Result<Chunks, String> {
+        if self.link.remote.has(node) {
+            return self.link.ask(node, (Method::GET, VOLUME_FILES), &[("name", name)], Bytes::new()).await;
+        }
+        let folders = self.folders(node)?;
+        self.link.catch_up().await?;
+        let volume = self.link.replica.view().object(&ObjectKey::new(PERSISTENT_VOLUMES, "", name)).cloned();
+        let volume =
+            volume.filter(|volume| volume.attribute(attribute::NODE) == node).ok_or("it has no such volume")?;
+        let tail = Path::new(VOLUMES).join(name);
+        // A client may edit the annotation.
+        let recorded = volume.value(None)["metadata"]["annotations"][FOLDER].as_str().map(PathBuf::from);
+        let recorded = recorded.filter(|path| path.ends_with(&tail));
+        let found = folders.call(FolderCall::Find { tail, recorded }).await.map_err(|error| error.to_string())?;
+        let folder = found.existing.ok_or("the volume's folder is missing")?;
+        Ok(transfer::written_by(move |out| archive::pack(&folder, out).map(drop)))
+    }
+
+    /// Writes a piece of a restore's archive on a node. The pieces come in order.
+    pub(crate) async fn upload(&self, node: &str, id: &str, offset: u64, piece: Bytes) -> Result<(), String> {
+        if self.link.remote.has(node) {
+            let offset = offset.to_string();
+            let query = [("upload", id), ("offset", offset.as_str())];
+            return self.link.ask(node, (Method::PUT, VOLUME_FILES), &query, piece).await.map(drop);
+        }
+        let root = self.folders(node)?.root().map_err(|error| error.to_string())?;
+        let path = upload_file(&root, id)?;
+        let written = blocking(move || {
+            if offset == 0 {
+                create_private_dir(&root.join(UPLOADS))?;
+                remove_old_uploads(&root);
+            }
+            let mut file = fs::OpenOptions::new().write(true).create(offset == 0).truncate(false).open(&path)?;
+            if offset > file.metadata()?.len().min(archive::BYTES_MAX) {
+                return Err(io::Error::other("an earlier piece is missing, or the archive is too large"));
+            }
+            // The node verifies the whole archive later, so a piece need not be durable.
+            file.seek(SeekFrom::Start(offset)).and_then(|_| file.write_all(&piece)).inspect_err(|_| drop(unlink(&path)))
+        });
+        written.await.map_err(|error| error.to_string())
+    }
+}
+
+fn upload_file(root: &Path, id: &str) -> Result<PathBuf, String> {
+    let is_valid = (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    is_valid.then(|| root.join(UPLOADS).join(id)).ok_or_else(|| "an upload's id has 1 to 64 letters and digits".into())
+}
+
+/// A failed removal only wastes space.
+fn remove_old_uploads(root: &Path) {
+    for upload in fs::read_dir(root.join(UPLOADS)).into_iter().flatten().flatten() {
+        let modified = upload.metadata().and_then(|found| found.modified());
+        if modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > UPLOAD_KEPT)) {
+            let _ = fs::remove_file(upload.path());
+        }
+    }
+}
+
+/// Removes what an earlier process left of its moves, and returns the names of the restored volumes.
+fn after_start(root: &Path) -> BTreeSet<String> {
+    remove_old_uploads(root);
+    if let Err(error) = remove_dir(&root.join(STAGING)) {
+        tracing::warn!(%error, "cannot remove the files of an interrupted move");
+    }
+    let marks = fs::read_dir(root.join(RESTORED)).into_iter().flatten().flatten();
+    marks.filter_map(|mark| mark.file_name().into_string().ok()).collect()
+}
+
+/// Removes a file durably.
+fn unlink(file: &Path) -> io::Result<()> {
+    fs::remove_file(file)?;
+    coracle_os::disk::sync_folder(file.parent().unwrap_or(file))
+}
+
+/// Makes the staged files a volume's folder, durably. An existing folder may hold the only copy of something, so it gets another name.
+pub(crate) fn install(staging: &Path, folder: &Path) -> io::Result<()> {
+    folder.parent().map_or(Ok(()), create_private_dir)?;
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+    let aside = folder.exists().then(|| folder.with_added_extension(format!("replaced-{now}")));
+    if let Some(aside) = &aside {
+        fs::rename(folder, aside)?;
+        claims::record(aside, &fs::read_to_string(claims::claim_file(folder)).unwrap_or_default());
+    }
+    let moved = coracle_disk::move_into_place(&staging.join(archive::FILES), folder);
+    if let (Err(_), Some(aside)) = (&moved, &aside) {
+        fs::rename(aside, folder)?;
+    }
+    moved
+}
 
 /// The folders of one node.
 #[derive(Debug)]
@@ -26,25 +205,15 @@ pub(crate) struct Folders {
 }
 
 impl Folders {
-    pub(crate) fn new(directory: Option<PathBuf>, settings: &ClusterBuilder) -> Self {
+    /// `docker` is the socket of the node's Engine.
+    pub(crate) fn new(directory: Option<PathBuf>, docker: Option<PathBuf>) -> Self {
         #[cfg(not(feature = "docker"))]
-        let _ = settings;
+        drop(docker);
         Self {
             directory,
             temporary: OnceLock::new(),
             #[cfg(feature = "docker")]
-            docker: settings.docker.clone(),
-        }
-    }
-
-    /// Runs until the member stops, and then removes the temporary volumes.
-    pub(crate) async fn run(self, reconciler: Reconciler, node: String) {
-        let call = |call| self.call(call).map_err(|error| error.to_string());
-        reconciler.run(VolumeFolders { node, parent: VOLUMES }, stream::empty(), call).await;
-        if let Some(temporary) = self.temporary.get()
-            && let Err(error) = self.remove(temporary.path().join(VOLUMES)).await
-        {
-            tracing::warn!(%error, "cannot remove the temporary volumes");
+            docker,
         }
     }
 
@@ -99,15 +268,6 @@ fn make(folder: &Path) -> io::Result<()> {
     folder.parent().map_or(Ok(()), create_private_dir)?;
     create_private_dir(folder)?;
     #[cfg(unix)]
-    {
-        fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
-        for level in folder.ancestors().take(3) {
-            fs::File::open(level)?.sync_all()?;
-        }
-    }
-    Ok(())
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
+    folder.ancestors().take(3).try_for_each(coracle_os::disk::sync_folder)
 }

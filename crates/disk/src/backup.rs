@@ -1,11 +1,11 @@
 //! Backups: one file from which a cluster begins again, on the same machine or a new one.
 //!
-//! A file is a readable head (the version, when it was saved, how it is protected) and sealed pieces. They hold the cluster's
-//! authority and keys, the place in the log, and the state, which has a checksum of its own. Each piece is bound to the head, its
-//! number, and whether it is the last. So the reader notices every change, gap, cut and mixture. The key of a backup opens the
-//! whole cluster.
+//! A file is a readable head (the version, when it was saved, how it is protected) and sealed pieces, which form sections. The
+//! first section holds the cluster's authority and keys, the place in the log, and the state, which has a checksum of its own. The
+//! caller fills the further sections, which may be larger than memory. Each piece is bound to the head, its number, and what it ends.
+//! So the reader notices every change, gap, cut and mixture. The key of a backup opens the whole cluster.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use coracle_base::wire::{self, Damage};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::files::{self, Files, Machine};
+use crate::files::{Files, Machine};
 use crate::seal::{OpenError, SALT, Sealer, random};
 use crate::{Error, ErrorKind, Remedy, durable};
 
@@ -134,12 +134,25 @@ impl BackupSource {
     }
 }
 
-/// A backup as it is written: the head, then sealed pieces, each with its length and whether it is the last.
+/// What ends with a piece.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ends {
+    Nothing = 0,
+    File = 1,
+    Section = 2,
+}
+
+/// A backup as it is written: the head, then sealed pieces, each with its length and what it ends.
+///
+/// The iterator gives the pieces that are ready. The caller may then add sections, and must call [`Self::finish`].
 #[derive(Debug)]
 pub struct BackupPieces {
     head: Option<Bytes>,
     binding: String,
-    plain: Bytes,
+    /// The bytes that wait to be sealed, and what their last piece ends.
+    plain: Vec<u8>,
+    sealed_until: usize,
+    ends: Ends,
     number: u64,
     sealer: Sealer,
 }
@@ -147,13 +160,33 @@ pub struct BackupPieces {
 impl BackupPieces {
     fn new(head: &BackupHead, contents: BackupContents, sealer: Sealer) -> Self {
         let head = wire::encode(&(MAGIC, BackupHead::FORMAT, head));
-        Self {
-            binding: binding(&head),
-            head: Some(head.into()),
-            plain: wire::encode(&contents).into(),
-            number: 0,
-            sealer,
-        }
+        let (binding, plain) = (binding(&head), wire::encode(&contents));
+        Self { head: Some(head.into()), binding, plain, sealed_until: 0, ends: Ends::Section, number: 0, sealer }
+    }
+
+    /// Adds bytes to the current section.
+    ///
+    /// # Panics
+    ///
+    /// When the iterator has not given all pieces of an ended section.
+    pub fn add(&mut self, bytes: &[u8]) {
+        assert_eq!(self.ends, Ends::Nothing, "the pieces of the last section were taken");
+        self.plain.drain(..std::mem::take(&mut self.sealed_until));
+        self.plain.extend_from_slice(bytes);
+    }
+
+    /// Ends the current section.
+    pub fn end_section(&mut self) {
+        self.add(&[]);
+        self.ends = Ends::Section;
+    }
+
+    /// The remaining pieces, with the one that ends the file.
+    pub fn finish(mut self) -> Vec<Bytes> {
+        let mut pieces: Vec<Bytes> = self.by_ref().collect();
+        self.ends = Ends::File;
+        pieces.extend(self);
+        pieces
     }
 }
 
@@ -164,14 +197,16 @@ impl Iterator for BackupPieces {
         if let Some(head) = self.head.take() {
             return Some(head);
         }
-        if self.plain.is_empty() {
-            return None;
-        }
-        let piece = self.plain.split_to(self.plain.len().min(PIECE_BYTES));
-        let last = self.plain.is_empty();
-        let sealed = self.sealer.seal(&purpose(&self.binding, self.number, last), &piece);
+        let rest = &self.plain[self.sealed_until..];
+        let (piece, ends) = match self.ends {
+            _ if rest.len() > PIECE_BYTES => (&rest[..PIECE_BYTES], Ends::Nothing),
+            Ends::Nothing => return None,
+            _ => (rest, std::mem::replace(&mut self.ends, Ends::Nothing)),
+        };
+        let sealed = self.sealer.seal(&purpose(&self.binding, self.number, ends as u8), piece);
+        self.sealed_until += piece.len();
         self.number += 1;
-        let mut framed = vec![last.into()];
+        let mut framed = vec![ends as u8];
         framed.extend_from_slice(&(sealed.len() as u32).to_be_bytes());
         framed.extend_from_slice(&sealed);
         Some(framed.into())
@@ -180,7 +215,7 @@ impl Iterator for BackupPieces {
 
 impl BackupHead {
     /// The layout of backups that this version writes, and the only one that it reads.
-    pub const FORMAT: u8 = 2;
+    pub const FORMAT: u8 = 3;
 
     /// The file of keys that the backup is sealed with, where it was; none for a passphrase.
     pub fn key_file(&self) -> Option<&Path> {
@@ -233,34 +268,39 @@ impl BackupHead {
 ///
 /// # Errors
 ///
-/// When the file is there already, or cannot be written.
-pub fn write_backup(file: &Path, pieces: BackupPieces) -> Result<(), Error> {
+/// When the file is there already or cannot be written, or a piece is an error.
+pub fn write_backup(file: &Path, pieces: impl Iterator<Item = io::Result<Bytes>>) -> Result<(), Error> {
     write_backup_on(&Machine, file, pieces)
 }
 
-pub(crate) fn write_backup_on(files: &dyn Files, file: &Path, mut pieces: BackupPieces) -> Result<(), Error> {
+pub(crate) fn write_backup_on(
+    files: &dyn Files,
+    file: &Path,
+    mut pieces: impl Iterator<Item = io::Result<Bytes>>,
+) -> Result<(), Error> {
     let failed = |source| Error::file("write", file, source);
     if files.is_there(file) {
         return Err(Error::new(ErrorKind::Invalid, format!("{} already exists", file.display())));
     }
-    durable::replace_with(files, file, |out| pieces.try_for_each(|piece| out.write_all(&piece))).map_err(failed)
+    durable::replace_with(files, file, |out| pieces.try_for_each(|piece| out.write_all(&piece?))).map_err(failed)
 }
 
-/// Everything that a backup holds. The state in it has yet to be decoded.
+/// The head and the first section of a backup, and the reader of the others. The state has yet to be decoded.
 ///
 /// # Errors
 ///
 /// When the file is unreadable, no backup, too new, damaged or truncated, or the key does not open it.
-pub fn read_backup(file: &Path, key: &BackupKey) -> Result<(BackupHead, BackupContents), Error> {
-    let absent = || Error::file("read", file, io::ErrorKind::NotFound.into());
-    let bytes = files::read(&Machine, file).map_err(|source| Error::file("read", file, source))?.ok_or_else(absent)?;
+pub fn read_backup(file: &Path, key: &BackupKey) -> Result<(BackupHead, BackupContents, BackupSections), Error> {
+    let failed = |source| Error::file("read", file, source);
+    let (mut opened, mut bytes) = (std::fs::File::open(file).map_err(failed)?, Vec::new());
+    (&mut opened).take(HEAD_BYTES_MAX as u64).read_to_end(&mut bytes).map_err(failed)?;
     let unusable = || Error::new(ErrorKind::Corrupt, format!("{} cannot be used", file.display()));
     let (head, head_bytes, rest) =
         BackupHead::decode(&bytes).map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
-    let sealer = head.sealer(key)?;
-    let contents = open_contents(head_bytes, rest, &sealer)
-        .map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
-    Ok((head, contents))
+    let rest = Box::new(io::Cursor::new(rest.to_vec()).chain(opened));
+    let mut sections = BackupSections::new(head_bytes, rest, head.sealer(key)?);
+    let contents = sections.contents().map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
+    Ok((head, contents, sections))
 }
 
 /// Why a backup cannot be opened.
@@ -268,38 +308,109 @@ pub fn read_backup(file: &Path, key: &BackupKey) -> Result<(BackupHead, BackupCo
 enum Unreadable {
     #[error("{0}")]
     Damage(#[from] Damage),
+    #[error("{0}")]
+    Disk(io::Error),
     #[error("it ends early: piece {0} is missing or incomplete")]
     Truncated(u64),
     #[error("piece {number} cannot be opened")]
     Sealed { number: u64, source: OpenError },
     #[error("{0} bytes follow its end")]
-    Longer(usize),
+    Longer(u64),
 }
 
-/// Opens the pieces after the head.
-fn open_contents(head: &[u8], mut rest: &[u8], sealer: &Sealer) -> Result<BackupContents, Unreadable> {
-    let binding = binding(head);
-    let mut plain = Vec::with_capacity(rest.len());
-    for number in 0.. {
-        let (flag, after) = rest.split_first().ok_or(Unreadable::Truncated(number))?;
-        let (length, after) = after.split_first_chunk().ok_or(Unreadable::Truncated(number))?;
-        let length = u32::from_be_bytes(*length) as usize;
+/// Reads the sections of a backup. As a [`Read`] it ends with the current section, and gives only verified bytes.
+///
+/// After one failure every read fails, so a caller that goes on cannot miss the damage.
+pub struct BackupSections {
+    file: Box<dyn Read + Send>,
+    binding: String,
+    sealer: Sealer,
+    number: u64,
+    /// The unread bytes of the last piece, and what it ends.
+    plain: Bytes,
+    ends: Ends,
+    failure: Option<String>,
+}
+
+impl std::fmt::Debug for BackupSections {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BackupSections").field("number", &self.number).finish_non_exhaustive()
+    }
+}
+
+impl BackupSections {
+    fn new(head: &[u8], file: Box<dyn Read + Send>, sealer: Sealer) -> Self {
+        let binding = binding(head);
+        Self { file, binding, sealer, number: 0, plain: Bytes::new(), ends: Ends::Nothing, failure: None }
+    }
+
+    /// Decodes the first section.
+    fn contents(&mut self) -> Result<BackupContents, Unreadable> {
+        let mut plain = Vec::new();
+        while self.ends == Ends::Nothing {
+            self.open_piece()?;
+            plain.extend_from_slice(&std::mem::take(&mut self.plain));
+        }
+        Ok(wire::decode(&plain)?)
+    }
+
+    /// Skips the rest of the current section. Returns whether another follows; if not, the whole file is verified.
+    ///
+    /// # Errors
+    ///
+    /// When the file is unreadable, damaged or truncated.
+    pub fn next_section(&mut self) -> io::Result<bool> {
+        io::copy(self, &mut io::sink())?;
+        if self.ends == Ends::Section {
+            self.advance()?;
+        }
+        Ok(self.ends != Ends::File || !self.plain.is_empty())
+    }
+
+    fn advance(&mut self) -> io::Result<()> {
+        if self.failure.is_none() {
+            self.failure = self.open_piece().err().map(|error| error.to_string());
+        }
+        self.failure.clone().map_or(Ok(()), |why| Err(io::Error::new(io::ErrorKind::InvalidData, why)))
+    }
+
+    fn open_piece(&mut self) -> Result<(), Unreadable> {
+        let number = self.number;
+        let failed = |error: io::Error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => Unreadable::Truncated(number),
+            _ => Unreadable::Disk(error),
+        };
+        let mut frame = [0; 5];
+        self.file.read_exact(&mut frame).map_err(failed)?;
+        let [flag, length @ ..] = frame;
+        let length = u32::from_be_bytes(length) as usize;
         if length > PIECE_BYTES + PIECE_OVERHEAD {
             return Err(Damage::from(format!("piece {number} has the invalid length {length}")).into());
         }
-        let (sealed, after) = after.split_at_checked(length).ok_or(Unreadable::Truncated(number))?;
-        let last = *flag == 1;
-        let opened = sealer.open(&purpose(&binding, number, last), sealed);
-        plain.extend_from_slice(&opened.map_err(|source| Unreadable::Sealed { number, source })?);
-        rest = after;
-        if last {
-            break;
+        let mut sealed = vec![0; length];
+        self.file.read_exact(&mut sealed).map_err(failed)?;
+        let opened = self.sealer.open(&purpose(&self.binding, number, flag), &sealed);
+        let plain = opened.map_err(|source| Unreadable::Sealed { number, source })?;
+        let ends = [Ends::File, Ends::Section].into_iter().find(|ends| *ends as u8 == flag).unwrap_or(Ends::Nothing);
+        if ends == Ends::File
+            && let more @ 1.. = io::copy(&mut self.file, &mut io::sink()).map_err(failed)?
+        {
+            return Err(Unreadable::Longer(more));
         }
+        (self.plain, self.ends, self.number) = (plain.into(), ends, number + 1);
+        Ok(())
     }
-    if !rest.is_empty() {
-        return Err(Unreadable::Longer(rest.len()));
+}
+
+impl Read for BackupSections {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.plain.is_empty() && self.ends == Ends::Nothing {
+            self.advance()?;
+        }
+        let count = into.len().min(self.plain.len());
+        into[..count].copy_from_slice(&self.plain.split_to(count));
+        Ok(count)
     }
-    Ok(wire::decode(&plain)?)
 }
 
 /// The value that binds pieces to their head.
@@ -307,8 +418,8 @@ fn binding(head: &[u8]) -> String {
     hex::encode(Sha256::digest(head))
 }
 
-fn purpose(binding: &str, number: u64, last: bool) -> String {
-    format!("backup {binding} {number}{}", if last { " last" } else { "" })
+fn purpose(binding: &str, number: u64, ends: u8) -> String {
+    format!("backup {binding} {number} {ends}")
 }
 
 #[cfg(test)]

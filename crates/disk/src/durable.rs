@@ -73,16 +73,13 @@ impl NewFile {
 
 /// Moves a finished file or folder to another path of the same file system, durably and with all its contents.
 ///
-/// A folder can have thousands of files, so Linux syncs its whole file system instead. Other systems sync only its name.
-///
 /// # Errors
 ///
 /// When the disk fails or is full, or `to` is a folder with contents.
 pub fn move_into_place(from: &Path, to: &Path) -> io::Result<()> {
     make_folders(&Machine, folder_of(to))?;
     if from.is_dir() {
-        #[cfg(target_os = "linux")]
-        rustix::fs::syncfs(fs::File::open(from)?)?;
+        coracle_os::disk::sync_tree(from)?;
         return rename(&Machine, from, to);
     }
     sync_and_rename(&Machine, &mut *Machine.open(from, Access::Change)?, from, to)

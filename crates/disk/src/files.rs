@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
 
+use coracle_os::{disk, private};
 #[cfg(target_os = "linux")]
 use rustix::fs::FallocateFlags;
 
@@ -83,8 +84,7 @@ impl Files for Machine {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
-        let mut options = OpenOptions::new();
-        let file = private(options.write(true).create(true).truncate(false)).open(path)?;
+        let file = private::open(OpenOptions::new().write(true), path)?;
         match file.try_lock() {
             Ok(()) => Ok(Some(Box::new(file))),
             Err(TryLockError::WouldBlock) => Ok(None),
@@ -103,14 +103,11 @@ impl Files for Machine {
     }
 
     fn make_folder(&self, path: &Path) -> io::Result<()> {
-        let mut builder = fs::DirBuilder::new();
-        #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-        builder.create(path)
+        private::create_dir(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        disk::rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -118,11 +115,7 @@ impl Files for Machine {
     }
 
     fn sync_folder(&self, folder: &Path) -> io::Result<()> {
-        match fs::File::open(folder).and_then(|folder| folder.sync_all()) {
-            // This user may make files there but not look, or the file system knows no sync of folders: none can be waited for.
-            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput) => Ok(()),
-            synced => synced,
-        }
+        disk::sync_folder(folder)
     }
 }
 
@@ -159,15 +152,8 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 pub(crate) fn create(path: &Path) -> io::Result<fs::File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => private(OpenOptions::new().write(true).create_new(true)).open(path),
+        _ => private::create_new(path),
     }
-}
-
-/// A file that is made is for this user only.
-fn private(options: &mut OpenOptions) -> &mut OpenOptions {
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(options, 0o600);
-    options
 }
 
 /// Everything in a file; `None` when it is not there.

@@ -25,7 +25,7 @@ pub fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let unfinished = folder.join(format!("{UNFINISHED}{}-{number}", std::process::id()));
     let written = fs::write(&unfinished, contents).and_then(|()| set_mode(&unfinished, mode));
-    let moved = written.and_then(|()| fs::rename(&unfinished, path));
+    let moved = written.and_then(|()| coracle_os::disk::rename(&unfinished, path));
     if moved.is_err() {
         let _ = fs::remove_file(&unfinished);
     }
@@ -39,6 +39,7 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 #[cfg(not(unix))]
+#[expect(clippy::unnecessary_wraps, reason = "it fails on Unix")]
 fn set_mode(_path: &Path, _mode: u32) -> io::Result<()> {
     Ok(())
 }
@@ -50,7 +51,7 @@ fn set_mode(_path: &Path, _mode: u32) -> io::Result<()> {
 /// When the disk fails, or a file has the name.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
-    set_mode(path, 0o700)
+    coracle_os::private::restrict_dir(path)
 }
 
 /// Removes a folder with everything in it. A missing folder is no error.

@@ -15,7 +15,9 @@ mod memory_disk;
 mod seal;
 mod wal;
 
-pub use backup::{BackupContents, BackupHead, BackupKey, BackupPieces, BackupSource, read_backup, write_backup};
+pub use backup::{
+    BackupContents, BackupHead, BackupKey, BackupPieces, BackupSections, BackupSource, read_backup, write_backup,
+};
 pub use data_directory::{
     DataDirectory, Life, MARK, check_vacant, create_whole, delete_data, has_log, lock_members, rotate_keys,
 };

@@ -120,18 +120,10 @@ impl Group<'_> {
         self.membership().learners.iter().copied().filter(|id| wants(id) && stable(id)).collect()
     }
 
-    /// Members that were removed, or ask to be without a vote.
+    /// Members that must not get the log.
     fn leave(&self) -> Option<Step> {
         let membership = self.membership();
-        let leaving = membership.members().into_iter().find_map(|id| {
-            let place = match self.wants(id)? {
-                Wants::Removed => Suffrage::Outside,
-                Wants::Worker if membership.voters.contains(&id) => Suffrage::Learner,
-                _ => return None,
-            };
-            Some((id, place))
-        });
-        let (id, place) = leaving?;
+        let id = membership.members().into_iter().find(|id| self.wants(*id).is_some_and(|wants| !wants.is_full()))?;
         let rest: Vec<MemberId> = membership.voters.iter().copied().filter(|voter| *voter != id).collect();
         if membership.voters.contains(&id) && !self.is_safe(&rest) {
             return None;
@@ -139,7 +131,7 @@ impl Group<'_> {
         if id == self.status.id {
             return self.heir().map(Step::TransferLead);
         }
-        Some(Step::Change(MembershipChange::one(id, place)))
+        Some(Step::Change(MembershipChange::one(id, Suffrage::Outside)))
     }
 
     /// The most up-to-date live voter that stays in the group.
@@ -156,7 +148,7 @@ impl Group<'_> {
     /// Members of the list that are not in the group yet.
     fn join(&self) -> Option<Step> {
         let members = self.membership().members();
-        let comes = |record: &&MemberRecord| record.wants != Wants::Removed && !members.contains(&record.id);
+        let comes = |record: &&MemberRecord| record.wants.is_full() && !members.contains(&record.id);
         let next = self.records.iter().find(comes)?;
         Some(Step::Change(MembershipChange::one(next.id, Suffrage::Learner)))
     }

@@ -23,6 +23,21 @@ pub struct ClusterRecord {
     /// The bytes of memory of each member that measures them. The API server derives the store's quota from the lowest.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub memory: BTreeMap<MemberId, u64>,
+    /// The public keys since their last replacement. Until the first one, the API server's options have them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public_keys: Option<PublicKeys>,
+}
+
+/// The public parts of a cluster's keys. The controllers and the API server publish them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PublicKeys {
+    /// The certificate of the authority of the API server and its users, PEM.
+    pub authority: String,
+    /// The certificate of the front proxy's authority, PEM.
+    pub front_proxy_authority: String,
+    /// The keys of ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
+    pub token_keys: String,
 }
 
 impl ClusterRecord {
@@ -39,7 +54,7 @@ impl ClusterRecord {
     }
 
     /// Writes the record unless it has changed since this view.
-    pub(crate) fn update(&self, view: &View) -> Transaction {
+    pub fn update(&self, view: &View) -> Transaction {
         let precondition = match view.object(&key()) {
             Some(before) => Precondition::At(key(), before.revision()),
             None => Precondition::Absent(key()),

@@ -323,7 +323,7 @@ impl ControlPlane {
                     leader.answered(id, &response, now);
                 }
             }
-            Input::Heartbeat(node) => self.heartbeats(now, vec![node], out),
+            Input::Heartbeat(node) => self.own_heartbeat(now, vec![node], out),
             Input::LinksDown(down) => {
                 if self.quorum.checked(now.mono, down) {
                     // A write whose client has heard of the loss must not go to the next leader.
@@ -374,24 +374,28 @@ impl ControlPlane {
                 self.forwards.placed(boot, term, index, positions);
             }
             PeerMessage::Declined { boot, numbers } => self.forwards.declined(boot, numbers),
-            PeerMessage::Heartbeat { nodes } => {
-                // Only a leader takes it, so a stray message does not circulate for ever.
-                if self.leader.is_some() {
-                    self.heartbeats(now, nodes, out);
-                }
-            }
+            PeerMessage::Heartbeat { nodes } => self.heartbeats(now, &nodes),
             PeerMessage::TransferLead(to) => self.step_raft(now, raft::Input::TransferLead(to), out),
             PeerMessage::Removed => out.push(Output::Removed),
         }
     }
 
-    fn heartbeats(&mut self, now: Now, nodes: Vec<String>, out: &mut Vec<Output>) {
+    fn heartbeats(&mut self, now: Now, nodes: &[String]) {
         if let Some(leader) = &mut self.leader {
-            for node in &nodes {
+            for node in nodes {
                 leader.heartbeat(node, now);
             }
-        } else if let Some(to) = self.raft.leader().filter(|leader| *leader != self.options.raft.id) {
-            out.push(Output::Send { to, message: PeerMessage::Heartbeat { nodes }, after: None });
+        }
+    }
+
+    /// Only the leader judges a node, but every member serves its Lease.
+    fn own_heartbeat(&mut self, now: Now, nodes: Vec<String>, out: &mut Vec<Output>) {
+        self.heartbeats(now, &nodes);
+        let mut members = self.membership().members();
+        // A new member knows its leader before the others.
+        members.extend(self.raft.leader().filter(|leader| !members.contains(leader)));
+        for to in members.into_iter().filter(|to| *to != self.options.raft.id) {
+            out.push(Output::Send { to, message: PeerMessage::Heartbeat { nodes: nodes.clone() }, after: None });
         }
     }
 
@@ -432,7 +436,11 @@ impl ControlPlane {
             raft::Output::Leader(leader) => out.push(Output::Leader(leader)),
             raft::Output::Readable(OWN_READ) => self.current = true,
             raft::Output::Unreadable(OWN_READ) => self.asking = false,
-            raft::Output::Readable(id) => out.push(Output::Readable(id)),
+            raft::Output::Readable(id) => {
+                // A client's read can overtake a repeated own read. It proves as much, and must not get the empty view.
+                self.current = true;
+                out.push(Output::Readable(id));
+            }
             raft::Output::Unreadable(id) => out.push(Output::Unreadable(id)),
             other => unreachable!("consensus wants something new: {other:?}"),
         }

@@ -11,7 +11,7 @@ use coracle_base::Now;
 
 use crate::cluster_record::{CLUSTERS, ClusterRecord};
 use crate::control_plane::ControlPlane;
-use crate::members::{MEMBERS, MemberRecord, Wants};
+use crate::members::{MEMBERS, MemberRecord};
 use crate::{Input, Output, ProposalId};
 
 /// This program's level. It rises with every version that writes data which its predecessor cannot read.
@@ -80,7 +80,7 @@ impl ControlPlane {
         let mut record = before.clone();
         let id = self.options.raft.id;
         let members = MemberRecord::all(self.view());
-        let stays = |record: &&MemberRecord| record.wants != Wants::Removed;
+        let stays = |record: &&MemberRecord| record.wants.is_full();
         if members.iter().filter(stays).any(|member| member.id == id) {
             record.levels.insert(id, self.options.feature_level);
             match self.options.server.memory {

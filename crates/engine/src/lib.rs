@@ -26,10 +26,11 @@ mod recovery;
 mod request;
 mod reserve;
 mod statistics;
+pub mod worker;
 
 pub use action::ActionId;
 pub use autopilot::AutopilotOptions;
-pub use cluster_record::{CLUSTERS, ClusterRecord};
+pub use cluster_record::{CLUSTERS, ClusterRecord, PublicKeys};
 pub use control_plane::{ControlPlane, ControlPlaneOptions, Restored, SNAPSHOT_AFTER_BYTES, default_controllers};
 pub use feature_level::FEATURE_LEVEL;
 pub use inbox::{InboxOrder, Priority};

@@ -3,23 +3,80 @@
 //! A reconcile is a chain of pure steps. Each step asks the driver for one [`Job`], and names the step that takes its result.
 
 mod aggregator;
+mod image_copies;
 mod manager;
+mod misplaced_pods;
 mod scale_from_zero;
 mod signer;
+mod token_secrets;
 mod volume_folders;
+mod volume_moves;
 
 use std::time::Duration;
 
-use coracle_api::{ObjectKey, Request, Response};
+use coracle_api::resources::NODES;
+use coracle_api::typed::Node;
+use coracle_api::{Method, Object, ObjectKey, Request, Response, UserInfo};
 use coracle_base::Now;
 use coracle_controllers::Watch;
+use coracle_scheduler::NodeRuntimes;
 use coracle_store::View;
+use serde_json::{Value, json};
 
 pub use self::aggregator::{Availability, SweepCall, Sweeper};
+pub use self::image_copies::{ImageCall, ImageCopies, ImageStep, LocalImage, Occasion, compare_image, write_image};
 pub use self::manager::{Input, Job, MemberManager, Output};
+pub use self::misplaced_pods::MisplacedPods;
 pub use self::scale_from_zero::{ScaleFromZero, StartEnded};
 pub use self::signer::{Issue, Requested, Signer};
+pub use self::token_secrets::TokenSecrets;
 pub use self::volume_folders::{FolderCall, Found, VolumeFolders};
+pub use self::volume_moves::{MoveCall, VolumeMoves};
+
+use crate::{MemberRecord, Wants};
+
+/// The ready nodes of a cluster's members with their runtimes, by member id. It reads no fake node.
+///
+/// A cluster that cannot have a second member has no list of members, so `own` counts in any case.
+pub fn ready_nodes(view: &View, own: &str) -> Vec<(String, NodeRuntimes)> {
+    let ready = |name: String| {
+        let runtimes = NodeRuntimes::of(view.object(&ObjectKey::new(NODES, "", &name))?)?;
+        is_ready(view, &name).then_some((name, runtimes))
+    };
+    member_names(view, own).into_iter().filter_map(ready).collect()
+}
+
+/// The same without workers. Only their copies of an image count, because a worker may lie.
+pub fn trusted_nodes(view: &View, own: &str) -> Vec<(String, NodeRuntimes)> {
+    let workers = workers(view);
+    ready_nodes(view, own).into_iter().filter(|(node, _)| !workers.contains(node)).collect()
+}
+
+/// The names of the workers' nodes.
+pub fn workers(view: &View) -> Vec<String> {
+    let members = MemberRecord::all(view).into_iter();
+    members.filter(|member| member.wants == Wants::Worker).map(|member| member.name).collect()
+}
+
+fn member_names(view: &View, own: &str) -> Vec<String> {
+    let members = MemberRecord::all(view).into_iter().filter(|member| member.wants != Wants::Removed);
+    let mut names: Vec<String> = members.map(|member| member.name).collect();
+    if names.iter().all(|name| name != own) {
+        names.push(own.to_owned());
+    }
+    names
+}
+
+fn is_ready(view: &View, node: &str) -> bool {
+    view.typed::<Value>(&ObjectKey::new(NODES, "", node)).is_some_and(|node| Node(&node).is_ready())
+}
+
+/// The request that deletes this pod with its grace period, and no successor of the same name.
+fn deletion_of(pod: &Object, user: &str) -> Request {
+    let path = format!("/api/v1/namespaces/{}/pods/{}", pod.key().namespace, pod.key().name);
+    Request::new(Method::Delete, path, UserInfo::admin(user))
+        .json(json!({"preconditions": {"uid": pod.metadata().uid}}))
+}
 
 /// The inputs of each step.
 #[derive(Clone, Copy, Debug)]

@@ -23,10 +23,17 @@ pub enum Wants {
     Auto,
     /// A voter, even if the cluster has enough.
     Voter,
-    /// It runs pods and serves requests, and has no vote.
+    /// It only runs pods, outside the Raft group: see [`crate::worker`].
     Worker,
     /// The member is removed permanently.
     Removed,
+}
+
+impl Wants {
+    /// Whether the member is a full one: it has the keys and the whole state.
+    pub fn is_full(self) -> bool {
+        matches!(self, Self::Auto | Self::Voter)
+    }
 }
 
 /// A member, as the list has it.

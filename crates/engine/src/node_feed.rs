@@ -1,8 +1,7 @@
 //! What a node's agent needs to hear of the cluster: its Node, its pods, the ConfigMaps, Secrets and claims that these name,
 //! the volumes of those claims, and all Services and RuntimeClasses.
 //!
-//! A feed serves every node of a process at once. It reads only views, so it works on leaders and followers alike. A remote node
-//! would need a handful of watches instead.
+//! A feed serves every node of a process at once. It reads only views, so it works on leaders, followers and workers alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -232,7 +231,7 @@ impl Interests {
 }
 
 /// The object of a key, after its volumes if it is a claim.
-fn with_volumes<'a>(view: &'a View, key: &ObjectKey) -> impl Iterator<Item = &'a Arc<Object>> {
+pub(crate) fn with_volumes<'a>(view: &'a View, key: &ObjectKey) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
     let volumes = || view.indexed(&PERSISTENT_VOLUMES, storage::attribute::CLAIM, &storage::claim_attribute(key));
     (key.resource == PERSISTENT_VOLUME_CLAIMS).then(volumes).into_iter().flatten().chain(view.object(key))
 }
@@ -251,7 +250,7 @@ fn event(change: &Change) -> Option<WatchEvent> {
 }
 
 /// The ConfigMaps and Secrets that a pod's volumes, environment and pull secrets name.
-fn references(namespace: &str, pod: &Value) -> BTreeSet<ObjectKey> {
+pub(crate) fn references(namespace: &str, pod: &Value) -> BTreeSet<ObjectKey> {
     let spec = &pod["spec"];
     let mut named = BTreeSet::new();
     let mut add = |resource: &GroupResource, name: &Value| {

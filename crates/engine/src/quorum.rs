@@ -23,7 +23,8 @@ pub struct QuorumLoss {
 }
 
 impl QuorumLoss {
-    pub(crate) fn without(names: impl IntoIterator<Item = String>) -> Self {
+    /// The loss of the members with these names.
+    pub fn without(names: impl IntoIterator<Item = String>) -> Self {
         Self { missing: names.into_iter().collect() }
     }
 }

@@ -164,7 +164,8 @@ pub(crate) fn find(
     folders.filter_map(|folder| resolve(top, &Path::new(folder).join(name))).find(|path| exists(path))
 }
 
-/// Resolves a path as if `top` were the root. The result is relative, has no links, and need not exist. `None`: too many links.
+/// Resolves a path as if `top` were the root. The result is relative, has no links, and need not exist.
+/// `None`: too many links, or a name that this system forbids.
 fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
     let names = |path: &Path| -> Vec<OsString> {
         let kept = path.components().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
@@ -172,6 +173,7 @@ fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
     };
     let (mut left, mut here, mut links) = (names(path), PathBuf::new(), 0);
     while let Some(name) = left.pop() {
+        coracle_os::names::check(&name).ok()?;
         if name == ".." {
             here.pop();
         } else if let Ok(target) = fs::read_link(top.join(&here).join(&name)) {
@@ -221,10 +223,10 @@ fn link(target: &Path, path: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(target, path)
 }
 
-/// Other systems leave links out.
+/// On Windows no layer with a link gets this far.
 #[cfg(not(unix))]
 fn link(_target: &Path, _path: &Path) -> io::Result<()> {
-    Ok(())
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 #[cfg(all(test, unix))]

@@ -165,7 +165,7 @@ fn is_loopback(registry: &str) -> bool {
 }
 
 /// The client takes the process' default provider of TLS, and panics where there is none.
-#[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
+#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
 fn provide_tls() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

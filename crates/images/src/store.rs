@@ -48,6 +48,9 @@ pub struct Image {
     /// The files of an image with a file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<ImageFiles>,
+    /// The digest of the archive that it was imported from. The store keeps the archive for [`ImageStore::export`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<String>,
 }
 
 fn is_default(config: &ImageConfig) -> bool {
@@ -58,6 +61,11 @@ impl Image {
     /// The bytes of its program and its files.
     pub fn stored_size(&self) -> u64 {
         self.size + self.files.as_ref().map_or(0, |files| files.size)
+    }
+
+    /// The digest of the bytes that [`ImageStore::export`] gives.
+    pub fn checksum(&self) -> &str {
+        self.archive.as_ref().unwrap_or(&self.digest)
     }
 
     /// The `imageID` of the image under a canonical name: with the digest of its manifest, or of its contents where it has none.
@@ -132,6 +140,7 @@ impl ImageStore {
         let unpacked = unpacked.map_err(|reason| Error::Archive { name: name.to_owned(), reason })?;
         let binary = to_binary(unpacked.as_ref().map_or(bytes, |(program, ..)| program));
         let binary = binary.map_err(|reason| Error::NotWasm { name: name.to_owned(), reason })?;
+        let archive = unpacked.is_some().then(|| digest(bytes));
         let (config, files) = unpacked.map(|(_, config, files)| (config, files)).unwrap_or_default();
         if binary.len() > IMAGE_SIZE_MAX {
             return Err(too_large(binary.len()));
@@ -144,6 +153,7 @@ impl ImageStore {
             manifest: None,
             config,
             files: None,
+            archive,
         };
         let mut inner = self.lock();
         self.make_room(&mut inner, &key)?;
@@ -151,14 +161,25 @@ impl ImageStore {
         let binary = Bytes::from(binary);
         *self.arriving() = Some((image.digest.clone(), binary.clone()));
         on_readable(&image);
-        let stored =
-            self.put(&mut inner, &image.digest, &binary).and_then(|()| self.point(&mut inner, key, image.clone()));
+        let stored = self
+            .put(&mut inner, &image.digest, &binary)
+            .and_then(|()| image.archive.iter().try_for_each(|archive| self.put(&mut inner, archive, bytes)))
+            .and_then(|()| self.point(&mut inner, key, image.clone()));
         *self.arriving() = None;
         if stored.is_err() {
             // No name leads to these contents, so nothing would ever remove them or the code compiled from them.
             self.collect(&mut inner, &image);
         }
         stored.map(|()| image)
+    }
+
+    /// The bytes whose import gives the same image in another store.
+    ///
+    /// # Errors
+    ///
+    /// When the image has left the store, or the disk fails.
+    pub fn export(&self, image: &Image) -> Result<Bytes, Error> {
+        self.contents(image.checksum())
     }
 
     fn put(&self, inner: &mut Inner, digest: &str, binary: &[u8]) -> Result<(), Error> {
@@ -192,7 +213,8 @@ impl ImageStore {
         };
         let manifest = Some(manifest);
         let files = files.map(|files| self.take_files(&mut inner, files)).transpose()?;
-        let image = Image { name: name.to_owned(), digest, size, created: now(), manifest, config, files };
+        let image =
+            Image { name: name.to_owned(), digest, size, created: now(), manifest, config, files, archive: None };
         self.point(&mut inner, canonical.to_owned(), image.clone())
             .inspect_err(|_| self.collect(&mut inner, &image))?;
         Ok(image)
@@ -322,6 +344,7 @@ impl ImageStore {
             manifest: None,
             config: ImageConfig::default(),
             files: None,
+            archive: None,
         };
         inner.blobs.entry(image.digest.clone()).or_insert(binary);
         inner.known_builtin.insert(canonical.to_owned(), image.clone());
@@ -371,8 +394,13 @@ impl ImageStore {
         if let Some(files) = &image.files {
             self.collect_files(inner, &files.id);
         }
-        let digest = image.digest.as_str();
-        if inner.index.values().any(|image| image.digest == digest) {
+        for digest in image.archive.iter().chain([&image.digest]) {
+            self.collect_blob(inner, digest);
+        }
+    }
+
+    fn collect_blob(&self, inner: &mut Inner, digest: &str) {
+        if inner.index.values().any(|image| image.digest == digest || image.checksum() == digest) {
             return;
         }
         if !inner.known_builtin.values().any(|image| image.digest == digest) {

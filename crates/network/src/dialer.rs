@@ -32,6 +32,7 @@ mod handover;
 mod host;
 mod join;
 mod names;
+#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only the host network lists openings"))]
 mod policy;
 mod requests;
 mod turns;
@@ -157,6 +158,7 @@ pub(crate) enum Meant {
 }
 
 /// The destination of an address, for the host or one of its containers.
+#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only the host network asks"))]
 pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: Protocol) -> Meant {
     let view = plane.view();
     let end = end_at(plane, &view, from);
@@ -164,8 +166,10 @@ pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: P
         let (from, peer) = (end.clone(), from.to_string());
         Meant::Service(ServicePort { service, port: to.port(), protocol, peer, via, from })
     };
+    // One member routes the containers of all nodes on its machine.
+    let node = if let End::Pod(pod) = &end { node_of(&view, pod) } else { plane.node.clone() };
     match endpoints::service_at(&view, to.ip()) {
-        Some(key) => service(key, Via::Inside(plane.node.clone())),
+        Some(key) => service(key, Via::Inside(node)),
         None => match endpoints::service_outside(plane, &view, to.ip(), to.port(), protocol) {
             Some(key) => service(key, Via::Anyhow),
             None => Meant::Address(to, end.clone()),
@@ -248,10 +252,14 @@ pub(crate) fn has_endpoints(plane: &DataPlane, to: &ServicePort) -> bool {
 }
 
 /// The endpoints of a port, and the last change of EndpointSlices. Waits for the first endpoint of a Service that scales to zero.
-async fn candidates(hold: &mut Hold<'_>, to: &ServicePort) -> Result<(Candidates, Revision), OpenError> {
+async fn candidates(
+    plane: &DataPlane,
+    hold: &mut Hold<'_>,
+    to: &ServicePort,
+) -> Result<(Candidates, Revision), OpenError> {
     loop {
         let view = hold.demand();
-        match endpoints::candidates(&view, to) {
+        match plane.turns.candidates(&view, to) {
             Ok(candidates) => return Ok((candidates, endpoints::last_change(&view, &to.service))),
             Err(Unroutable::Endpoints(_)) if hold.is_scaled => {}
             Err(Unroutable::LocalEndpoints(_)) if hold.expects_pods => {}
@@ -318,13 +326,17 @@ fn runtime_of(plane: &DataPlane, to: &PodPort) -> Result<(Arc<dyn Runtime>, Stre
 
 /// The error for a node without a runtime in this process. A fake node is Ready, so the error must name the cause.
 fn no_runtime(view: &View, node: &str) -> OpenError {
-    let is_fake = view.object(&ObjectKey::new(NODES, "", node)).is_some_and(|object| {
-        object.value(None)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION] == "fake"
-    });
-    OpenError(if is_fake {
+    OpenError(if is_fake(view, node) {
         format!("the pod is not reachable: node {node:?} is fake and runs no programs")
     } else {
         format!("node {node:?} is not reachable from here")
+    })
+}
+
+/// Whether a node is a fake one, which runs no programs.
+pub fn is_fake(view: &View, node: &str) -> bool {
+    view.object(&ObjectKey::new(NODES, "", node)).is_some_and(|object| {
+        object.value(None)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION] == "fake"
     })
 }
 
@@ -440,7 +452,7 @@ impl<'a> Attempts<'a> {
                     }
                 }
             }
-            let (candidates, seen) = candidates(&mut self.hold, to).await?;
+            let (candidates, seen) = candidates(plane, &mut self.hold, to).await?;
             (self.affinity, self.seen, self.is_denied) = (candidates.affinity, Some(seen), true);
             let mut order = plane.turns.order(to, candidates, Instant::now());
             // A machine that does not answer costs a client seconds: it comes last, for as long as its pods count as ready.
@@ -511,6 +523,9 @@ fn own_address(plane: &DataPlane, view: &View, pod: &Uid) -> Option<IpAddr> {
 
 /// The Service of the API server leads to its socket.
 async fn api_server(plane: &DataPlane) -> Result<ByteStream, OpenError> {
+    if let Some(dialing) = plane.pods.dial_api_server() {
+        return dialing.await;
+    }
     match plane.api_address {
         Some(address) => tcp(address).await,
         None => Err(OpenError("connection refused: the API server has no socket".into())),

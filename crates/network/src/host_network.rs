@@ -19,6 +19,7 @@ use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -26,18 +27,22 @@ use crate::dialer::{Protocol, Service};
 use crate::reserved::ReservedPorts;
 use crate::{DataPlane, Range};
 
+mod netlink;
 mod policy_rules;
 mod privileged;
+mod queue;
 mod redirected;
 mod ruleset;
+mod source;
 mod tools;
 mod tracking;
 
 use policy_rules::Unenforced;
 use privileged::Order;
 pub use privileged::{Helpers, Privileged, Starting, help};
-use redirected::Sockets;
+use redirected::{Handshakes, Sockets};
 use ruleset::{Plan, ruleset};
+pub use source::SourceNat;
 
 /// The interval between checks that the rules and routes still exist.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -50,6 +55,9 @@ const KNOWN_MAX: usize = 1024;
 /// The type of the node's condition.
 const CONDITION: &str = "coracle.dev/HostNetwork";
 
+/// The status, reason and message of the node's condition.
+type Condition = (bool, &'static str, String);
+
 /// Why the host's network cannot be had; a reason and a sentence of the condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Refusal(&'static str, String);
@@ -58,7 +66,7 @@ struct Refusal(&'static str, String);
 pub fn hold(plane: Arc<DataPlane>, privileged: Arc<Privileged>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let unenforced = Unenforced::new(&plane);
-        let mut host = HostNetwork { plane, privileged, known: BTreeMap::new(), told: None, logged: None, unenforced };
+        let mut host = HostNetwork { plane, privileged, known: BTreeMap::new(), told: None, unenforced };
         host.run().await;
     })
 }
@@ -88,15 +96,28 @@ struct HostNetwork {
     /// Where datagrams for addresses with a port of their own come in.
     known: Known,
     /// The condition that was told last.
-    told: Option<(bool, &'static str, String)>,
-    /// The message that was logged last. A member without a Node retries the condition for ever.
-    logged: Option<String>,
+    told: Option<Condition>,
     unenforced: Unenforced,
 }
 
 impl HostNetwork {
     async fn run(&mut self) {
-        let shutdown = self.plane.shutdown.clone();
+        let (shutdown, privileged) = (self.plane.shutdown.clone(), Arc::clone(&self.privileged));
+        let mut conditions = privileged.condition.subscribe();
+        conditions.mark_changed();
+        let _holder = loop {
+            tokio::select! {
+                biased;
+                () = shutdown.cancelled() => return,
+                holder = privileged.holder.lock() => break holder,
+                _ = tokio::time::timeout(RETRY_AFTER, conditions.changed()) => {}
+            }
+            let Some(condition) = conditions.borrow().clone() else { continue };
+            if let Some(why) = if condition.0 { policy_rules::blind() } else { Some(condition.2.clone()) } {
+                self.unenforced.tell(&self.plane.view(), &why).await;
+            }
+            self.write_condition(condition).await;
+        };
         loop {
             let Err(Refusal(reason, message)) = self.try_hold().await else { return };
             let view = self.plane.view();
@@ -135,8 +156,9 @@ impl HostNetwork {
         let ports = sockets.ports().map_err(failed)?;
         let closed = self.plane.shutdown.child_token();
         let _guard = closed.clone().drop_guard();
-        tokio::spawn(sockets.serve(Arc::clone(&self.plane), Arc::clone(&self.privileged), closed.clone()));
-        let kept = self.keep(ports, &closed).await;
+        let (plane, handshakes) = (Arc::clone(&self.plane), Arc::default());
+        tokio::spawn(sockets.serve(plane, Arc::clone(&self.privileged), Arc::clone(&handshakes), closed.clone()));
+        let kept = self.keep(ports, &handshakes, &closed).await;
         for order in ranges(&self.plane).into_iter().map(Order::RemoveRoute).chain([Order::Remove]) {
             if let Err(error) = self.privileged.carry_out(order).await {
                 tracing::debug!(%error, "something of the host's network is not removed");
@@ -146,10 +168,17 @@ impl HostNetwork {
     }
 
     /// Puts rules and routes there, and back when they are gone or the nodes change.
-    async fn keep(&mut self, ports: (u16, u16), closed: &CancellationToken) -> Result<(), Refusal> {
+    async fn keep(
+        &mut self,
+        ports: [u16; 3],
+        handshakes: &Arc<Handshakes>,
+        closed: &CancellationToken,
+    ) -> Result<(), Refusal> {
         let failed = |error: io::Error| Refusal("RulesFailed", error.to_string());
         let mut views = self.plane.views.clone();
         let mut applied: Option<(Plan, String)> = None;
+        let mut verdicts: Option<JoinHandle<()>> = None;
+        let (mut queues, mut check) = (Ok(()), Instant::now());
         loop {
             let view = views.borrow_and_update().clone();
             let seen = changes(&view);
@@ -185,8 +214,17 @@ impl HostNetwork {
                     self.privileged.carry_out(Order::AddRoute(*range)).await.map_err(failed)?;
                 }
             }
-            self.tell(true, "Held", "the host and its containers reach Services and pods".into()).await;
-            let check = Instant::now() + CHECK_INTERVAL;
+            if Instant::now() >= check {
+                queues = self.privileged.carry_out(Order::AddQueueRules).await.map(drop);
+                if queues.is_ok() && verdicts.as_ref().is_none_or(JoinHandle::is_finished) {
+                    let task = Arc::clone(handshakes).follow(Arc::clone(&self.plane), &self.privileged, closed.clone());
+                    queues = task.await.map(|task| verdicts = Some(task));
+                }
+                check = Instant::now() + CHECK_INTERVAL;
+            }
+            let lack = queues.as_ref().err().map(|why| format!(", but a closed port accepts before it resets: {why}"));
+            let message = format!("the host and its containers reach Services and pods{}", lack.unwrap_or_default());
+            self.tell(true, "Held", message).await;
             tokio::select! {
                 changed = views.wait_for(|view| changes(view) != seen) => if changed.is_err() { return Ok(()) },
                 () = sleep_until(check) => {}
@@ -212,18 +250,23 @@ impl HostNetwork {
         Ok(())
     }
 
-    /// Updates the node's condition if it has changed.
+    /// Reports a condition in the log, and on all nodes of this process.
     async fn tell(&mut self, holds: bool, reason: &'static str, message: String) {
-        let told = Some((holds, reason, message));
-        if self.told == told {
-            return;
-        }
-        let (_, _, message) = told.as_ref().expect("it is something");
-        let is_new = self.logged.replace(message.clone()).as_ref() != Some(message);
+        let condition = (holds, reason, message.clone());
+        let is_new = self.privileged.condition.send_replace(Some(condition.clone())).as_ref() != Some(&condition);
         if is_new && holds {
             tracing::info!(reason, message, "the host's network is held");
         } else if is_new {
             tracing::warn!(reason, message, "containers and the host do not reach Services");
+        }
+        self.write_condition(condition).await;
+    }
+
+    /// Updates the node's condition if it has changed.
+    async fn write_condition(&mut self, (holds, reason, message): Condition) {
+        let told = Some((holds, reason, message.clone()));
+        if self.told == told {
+            return;
         }
         let node = &self.plane.node;
         let now = self.plane.api.now().wall.rfc3339();
@@ -273,12 +316,12 @@ const PLACE: Fields = Fields::Only(&[
 
 type Known = BTreeMap<(Ipv4Addr, u16), (u16, DropGuard)>;
 
-fn plan(plane: &DataPlane, view: &View, (tcp, udp): (u16, u16), known: &Known) -> Plan {
+fn plan(plane: &DataPlane, view: &View, [tcp, udp, closed]: [u16; 3], known: &Known) -> Plan {
     let bridges = bridges(view, &plane.node);
     let datagrams = known.iter().map(|(at, (port, _))| (*at, *port)).collect();
     let rules = policy_rules::of(view, &bridges);
     let (cluster, external) = (ranges(plane), external(plane, view));
-    Plan { cluster, external, bridges, neighbours: Vec::new(), rules, tcp, udp, datagrams }
+    Plan { cluster, external, bridges, neighbours: Vec::new(), rules, tcp, closed, udp, datagrams }
 }
 
 /// The addresses and UDP ports of services, and port 53 of the host among its containers; the first [`KNOWN_MAX`] of them.

@@ -248,12 +248,13 @@ impl Ingresses {
     }
 }
 
-/// The addresses of the nodes that are Ready, those outside where any has one.
+/// The addresses of the nodes that are Ready, those outside where any has one. A worker serves no Ingress.
 fn addresses(view: &View) -> Vec<Value> {
     const MARKS: Fields = Fields::Only(&[("metadata", Fields::Only(&[("annotations", Fields::All)]))]);
     let nodes: Vec<Value> = view
         .list(&NODES, None)
         .filter(|node| node.fields(MARKS)["metadata"]["annotations"][coracle_runtime::FAKE_NODE_ANNOTATION].is_null())
+        .filter(|node| !node.metadata().labels.contains_key(coracle_runtime::WORKER_ROLE))
         .map(|node| node.value(None))
         .collect();
     let is_ready = |node: &&Value| Node(node).is_ready();

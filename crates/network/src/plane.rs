@@ -84,6 +84,11 @@ pub trait Pods: Debug + Send + Sync {
     /// Opens a connection to a port of a pod on another machine; `None` where the pod's node belongs to no other member.
     fn dial(&self, to: &PodPort) -> Option<Connecting>;
 
+    /// A connection to the API server of another member. `None`: this member serves the API itself.
+    fn dial_api_server(&self) -> Option<Connecting> {
+        None
+    }
+
     /// Sends an encoded call to the member of a node on another machine, once. `None` where the node belongs to no other member.
     fn call(&self, node: &str, request: Bytes) -> Option<BoxFuture<'static, Result<Bytes, Unanswered>>> {
         let _ = (node, request);

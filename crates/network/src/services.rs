@@ -131,10 +131,10 @@ impl Ports {
             }
             drop(view);
             let retry = Instant::now() + RETRY_AFTER;
-            let is_incomplete = self.slots.values().any(|slot| slot.open.is_none());
+            let may_change = self.slots.iter().any(|(door, slot)| slot.open.is_none() || door.address != self.address);
             tokio::select! {
                 changed = views.wait_for(|view| view.last_change(&SERVICES) != seen) => if changed.is_err() { return },
-                () = sleep_until(retry), if is_incomplete => {}
+                () = sleep_until(retry), if may_change => {}
                 changed = leads.changed() => if changed.is_err() { return },
                 () = plane.shutdown.cancelled() => return,
             }
@@ -147,6 +147,7 @@ impl Ports {
             if_addrs::get_if_addrs().unwrap_or_default().iter().map(if_addrs::Interface::ip).collect();
         let room = room();
         let wanted = wanted::wanted(view, self.address, &own, &ReservedPorts::of(&self.plane), room);
+        let wanted = wanted.on_each_address(&own, room);
         self.slots.retain(|door, slot| wanted.doors.get(door) == Some(&slot.behind));
         for (door, behind) in wanted.doors {
             let slot = self.slots.get(&door);

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use crate::{Api, DataPlane, Pods, Range, Responding};
 
 /// The TLS provider for tests.
-#[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
+#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -134,7 +134,7 @@ pub(crate) struct Open {
 impl Open {
     /// Keeps the connection counted for as long as the stream lives.
     pub(crate) fn with(self, stream: ByteStream) -> ByteStream {
-        Box::pin(Counted { stream, _open: self })
+        guarded(stream, self)
     }
 }
 
@@ -147,18 +147,23 @@ impl Drop for Open {
     }
 }
 
-struct Counted {
-    stream: ByteStream,
-    _open: Open,
+/// Keeps a value for as long as the stream lives.
+pub(crate) fn guarded(stream: ByteStream, guard: impl Send + Unpin + 'static) -> ByteStream {
+    Box::pin(Guarded { stream, _guard: guard })
 }
 
-impl AsyncRead for Counted {
+struct Guarded<T> {
+    stream: ByteStream,
+    _guard: T,
+}
+
+impl<T: Unpin> AsyncRead for Guarded<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         self.stream.as_mut().poll_read(cx, buffer)
     }
 }
 
-impl AsyncWrite for Counted {
+impl<T: Unpin> AsyncWrite for Guarded<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.stream.as_mut().poll_write(cx, bytes)
     }

@@ -16,6 +16,9 @@ use serde_json::Value;
 /// The end of the explanation for a certificate that no trusted authority signed.
 pub(crate) const UNKNOWN_AUTHORITY: &str = "certificate signed by unknown authority";
 
+/// The remedy for an algorithm that ring lacks.
+const ALGORITHMS: &str = "use RSA, Ed25519, or ECDSA on P-256 or P-384 with SHA-256 or SHA-384";
+
 /// The machine's authorities, read at their first use.
 static MACHINE: LazyLock<Arc<Authorities>> =
     LazyLock::new(|| Authorities::of(rustls_native_certs::load_native_certs().certs));
@@ -62,7 +65,10 @@ pub(crate) fn certified_key(secret: &Value, provider: &CryptoProvider) -> Result
         return Err("tls.crt holds no certificate".into());
     }
     let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| format!("tls.key: {error}"))?;
-    CertifiedKey::from_der(chain, key, provider).map_err(|error| format!("key and certificate: {error}"))
+    CertifiedKey::from_der(chain, key, provider).map_err(|error| match error {
+        Error::General(_) => format!("tls.key is damaged or has another algorithm, such as P-521; {ALGORITHMS}"),
+        error => format!("key and certificate: {error}"),
+    })
 }
 
 /// The settings of a client that offers HTTP/1.1. Without `authorities` it accepts any certificate.
@@ -91,10 +97,33 @@ pub(crate) fn explain(error: &std::io::Error) -> String {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
             format!("tls: failed to verify certificate: x509: {UNKNOWN_AUTHORITY}")
         }
+        Some(Error::InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { signature_algorithm_id: id, .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { signature_algorithm_id: id, .. },
+        )) => format!("tls: Coracle cannot verify a certificate that is signed by {}; {ALGORITHMS}", algorithm(id)),
+        // rustls has no variant for this error of webpki.
+        Some(Error::InvalidCertificate(CertificateError::Other(why))) if why.to_string() == "CaUsedAsEndEntity" => {
+            "tls: failed to verify certificate: it has CA:TRUE; issue it without that, or trust this very certificate"
+                .into()
+        }
+        Some(Error::AlertReceived(rustls::AlertDescription::HandshakeFailure)) => {
+            format!(
+                "tls: handshake failure: the server may have a key on P-521 or want a client certificate; {ALGORITHMS}"
+            )
+        }
         Some(Error::InvalidCertificate(why)) => format!("tls: failed to verify certificate: x509: {why}"),
         Some(Error::InvalidMessage(_)) => "tls: first record does not look like a TLS handshake".into(),
         _ => format!("tls: {error}"),
     }
+}
+
+/// The name of a signature algorithm, from the DER of its identifier.
+fn algorithm(id: &[u8]) -> String {
+    use x509_parser::objects::{oid_registry, oid2sn};
+    use x509_parser::prelude::FromDer as _;
+
+    let Ok((_, oid)) = x509_parser::oid_registry::Oid::from_der(id) else { return "an unknown algorithm".into() };
+    format!("{} with this key", oid2sn(&oid, oid_registry()).unwrap_or(&oid.to_id_string()))
 }
 
 #[derive(Debug)]
@@ -168,5 +197,20 @@ impl ServerCertVerifier for Verifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signature_that_ring_cannot_verify_is_named_with_a_remedy() {
+        let why = CertificateError::UnsupportedSignatureAlgorithmContext {
+            signature_algorithm_id: vec![6, 8, 42, 134, 72, 206, 61, 4, 3, 4],
+            supported_algorithms: Vec::new(),
+        };
+        let text = explain(&std::io::Error::other(Error::InvalidCertificate(why)));
+        assert!(text.contains("ecdsa-with-SHA512") && text.ends_with(ALGORITHMS), "{text}");
     }
 }

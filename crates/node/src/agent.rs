@@ -151,7 +151,9 @@ impl NodeAgent {
                 self.node.report_again();
             }
             Input::Resolver(resolver) => self.shared.config.resolver = resolver,
+            Input::ImageChanged(name) => self.pods.image_changed(&name, now.mono),
             Input::ClockJumped => self.pods.clock_jumped(now),
+            Input::TokenKeyReplaced => self.pods.renew_tokens(now.mono),
             Input::Measured(supplies) => {
                 self.eviction.measured(&supplies, (&mut self.pods, &mut self.images, &self.usage), &mut context);
             }
@@ -178,6 +180,7 @@ impl NodeAgent {
                 match &event {
                     RuntimeEvent::StorageMeasured { pod, used } => self.eviction.storage_measured(pod, used),
                     RuntimeEvent::ClaimsMeasured { pod, bytes } => self.eviction.claims_measured(pod, *bytes),
+                    RuntimeEvent::ImageReady { pull, result, .. } => self.node.pulled(*pull, result, &mut context),
                     _ => {}
                 }
                 let waiting = context.shared.unsaved.len();

@@ -89,6 +89,8 @@ pub struct NodeConfig {
     pub pod_range: (Ipv4Addr, u8),
     /// The node's own address: `InternalIP`, and `hostIP` of its pods.
     pub address: IpAddr,
+    /// The port of the node's metrics at that address; 0 where only the API's proxy reaches them.
+    pub port: u16,
     /// `amd64`, `arm64`, ...
     pub architecture: String,
     /// `linux`, `darwin`, `windows`.
@@ -146,6 +148,7 @@ impl NodeConfig {
             extended: BTreeMap::new(),
             pod_range: (Ipv4Addr::new(10, 42, 0, 0), 24),
             address: IpAddr::V4(Ipv4Addr::LOCALHOST),
+            port: 0,
             architecture: "amd64".into(),
             operating_system: "linux".into(),
             os_image: "Coracle".into(),

@@ -138,6 +138,8 @@ pub(crate) struct Container {
     /// The logins of the last pull, and whether the agent has reported that pull.
     logins: Vec<Login>,
     said_pulling: bool,
+    /// Whether the image changed during that pull, so that a failure says nothing about the next one.
+    is_pull_outdated: bool,
     /// The runtime that its image has to be for; `None`: any that the node has.
     pub(crate) only: Option<RuntimeKind>,
     /// The container's runtime, known once its image is present.
@@ -193,6 +195,7 @@ impl Container {
             image_id: String::new(),
             logins: Vec::new(),
             said_pulling: false,
+            is_pull_outdated: false,
             only: None,
             runtime: None,
             image_user: String::new(),

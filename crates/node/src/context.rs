@@ -50,11 +50,11 @@ pub(crate) struct Shared {
 /// A pull without an answer: containers that want the same of the same registry as the same user share one.
 #[derive(Clone, Debug)]
 pub(crate) struct Pull {
-    image: String,
+    pub(crate) image: String,
     policy: PullPolicy,
     logins: Vec<Login>,
     /// The runtime of the pod, where that is known.
-    runtime: Option<RuntimeKind>,
+    pub(crate) runtime: Option<RuntimeKind>,
     /// Whether the runtime has reported that it is fetching the image.
     pub(crate) fetching: bool,
     /// The pods whose containers wait for it.

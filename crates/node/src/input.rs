@@ -44,8 +44,12 @@ pub enum Input {
     AddressChanged(IpAddr),
     /// The machine's resolver, for the pods that start from now on.
     Resolver(Resolver),
+    /// The image of this canonical name was imported, or has a new copy. Containers that wait for it pull again at once.
+    ImageChanged(String),
     /// The machine slept, or its wall clock was set.
     ClockJumped,
+    /// The cluster has a new key for ServiceAccount tokens, and refuses all earlier tokens.
+    TokenKeyReplaced,
     /// A measurement of the machine, every two seconds or more often. A node that gets none is never under pressure.
     Measured(Supplies),
     /// Time has passed: give it at [`crate::NodeAgent::next_wakeup`] and once right after the agent was made.

@@ -2,17 +2,18 @@
 //!
 //! A heartbeat is a [`crate::Output::Heartbeat`], not a write. The agent writes only transitions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use coracle_api::events::{EventRecord, EventType};
+use coracle_api::images::{CONTAINER_IMAGES, Pulled};
 use coracle_api::interfaces::{self, IMAGE_IMPORTS, ImageImports};
 use coracle_api::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::resources::NODES;
 use coracle_api::typed::{Condition, Node, READY};
 use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo};
 use coracle_base::{Backoff, Instant, Timestamp};
-use coracle_runtime::RuntimeKind;
+use coracle_runtime::{ImageError, ImageInfo, PullId, RuntimeKind, canonical_image_name};
 use serde_json::{Value, json};
 
 use crate::admission::is_extended;
@@ -22,6 +23,9 @@ use crate::{NodeConfig, Output, reasons};
 /// The waits between tries to reach the API server.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// How many container images a node publishes. A name has less than 512 bytes.
+const CONTAINER_IMAGES_MAX: usize = 128;
 
 /// The reason and the message of a pressure condition, and the reason of its transition's Event.
 type Words = [&'static str; 3];
@@ -87,6 +91,8 @@ pub(crate) struct NodeReport {
     advertised: BTreeMap<String, Value>,
     /// The Node's labels or annotations need another update.
     has_new_metadata: bool,
+    /// The canonical names of the container images that pulls found, the oldest first.
+    container_images: VecDeque<(String, Pulled)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,6 +115,7 @@ impl Default for NodeReport {
             runtimes: BTreeMap::new(),
             advertised: BTreeMap::new(),
             has_new_metadata: false,
+            container_images: VecDeque::new(),
         }
     }
 }
@@ -151,6 +158,32 @@ impl NodeReport {
         let (annotations, value) = (&mut context.shared.config.annotations, interfaces::annotation(imports));
         self.has_new_metadata |= annotations.remove(IMAGE_IMPORTS) != value;
         annotations.extend(value.map(|value| (IMAGE_IMPORTS.to_owned(), value)));
+    }
+
+    /// Publishes what a pull has shown about an image, because the scheduler cannot tell a container from WebAssembly by its name.
+    pub(crate) fn pulled(&mut self, pull: PullId, result: &Result<ImageInfo, ImageError>, context: &mut Context<'_>) {
+        let (Some(pull), config) = (context.shared.pulls.get(&pull), &mut context.shared.config) else { return };
+        let is_dockers = config.runtimes.contains_key(&RuntimeKind::Container)
+            && pull.runtime.is_none_or(|runtime| runtime == RuntimeKind::Container);
+        let found = match result {
+            Ok(info) => (is_dockers && info.runtime == RuntimeKind::Container).then_some(Pulled::Container),
+            Err(ImageError::OtherKind(RuntimeKind::Container, _)) if is_dockers => Some(Pulled::OtherArchitecture),
+            Err(ImageError::OtherKind(RuntimeKind::Container, _)) => Some(Pulled::Container),
+            Err(_) => return,
+        };
+        if found.is_none() && self.container_images.is_empty() {
+            return;
+        }
+        let Ok(name) = canonical_image_name(&pull.image) else { return };
+        self.container_images.retain(|(known, _)| *known != name);
+        self.container_images.extend(found.map(|found| (name, found)));
+        if self.container_images.len() > CONTAINER_IMAGES_MAX {
+            self.container_images.pop_front();
+        }
+        let all: BTreeMap<_, _> = self.container_images.iter().cloned().collect();
+        let value = (!all.is_empty()).then(|| json!(all).to_string());
+        self.has_new_metadata |= config.annotations.remove(CONTAINER_IMAGES) != value;
+        config.annotations.extend(value.map(|value| (CONTAINER_IMAGES.to_owned(), value)));
     }
 
     /// Marks the reported status as outdated.
@@ -212,8 +245,8 @@ impl NodeReport {
         for key in stale_labels(context) {
             metadata["labels"][key] = Value::Null;
         }
-        if !config.annotations.contains_key(IMAGE_IMPORTS) {
-            metadata["annotations"][IMAGE_IMPORTS] = Value::Null;
+        for key in [IMAGE_IMPORTS, CONTAINER_IMAGES].into_iter().filter(|key| !config.annotations.contains_key(*key)) {
+            metadata["annotations"][key] = Value::Null;
         }
         let request =
             Request::new(Method::Patch, format!("/api/v1/nodes/{}", config.name), UserInfo::node(&config.name))
@@ -367,7 +400,11 @@ pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
     labels.insert("kubernetes.io/hostname".into(), config.name.clone());
     labels.insert("kubernetes.io/arch".into(), config.architecture.clone());
-    labels.insert("kubernetes.io/os".into(), config.operating_system.clone());
+    // Charts select `linux` to avoid Windows containers. A guest sees the same WASI on every system.
+    labels.insert("kubernetes.io/os".into(), "linux".into());
+    if config.operating_system != "linux" {
+        labels.insert("coracle.dev/host-os".into(), config.operating_system.clone());
+    }
     labels
 }
 
@@ -432,7 +469,7 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
         let message = "[container runtime status check may not have completed yet]";
         condition(READY, "False", "KubeletNotReady", message)
     });
-    json!({
+    let mut status = json!({
         "capacity": capacity,
         "allocatable": allocatable,
         "declaredFeatures": [FEATURE_RESIZE_POD, FEATURE_RESIZE_INIT, FEATURE_RESTART_ALL],
@@ -441,6 +478,7 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
             {"type": "InternalIP", "address": config.address.to_string()},
             {"type": "Hostname", "address": config.name},
         ],
+        "daemonEndpoints": {"kubeletEndpoint": {"Port": config.port}},
         "nodeInfo": {
             "machineID": config.machine_id,
             "systemUUID": config.machine_id,
@@ -453,5 +491,12 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
             "operatingSystem": config.operating_system,
             "architecture": config.architecture,
         },
-    })
+    });
+    // A fake runtime takes every handler, so its node lists none.
+    if config.runtimes.values().all(|info| info.handlers.is_some()) {
+        let usable = config.runtimes.iter().filter(|(kind, _)| report.runtimes.get(kind).is_none_or(Result::is_ok));
+        let handlers = usable.flat_map(|(_, info)| info.handlers.iter().flatten());
+        status["runtimeHandlers"] = handlers.map(|name| json!({"name": name})).collect();
+    }
+    status
 }

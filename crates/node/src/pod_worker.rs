@@ -284,6 +284,11 @@ impl PodWorker {
         self.tokens.clock_jumped(now);
     }
 
+    /// Makes the pod's tokens due.
+    pub(crate) fn renew_tokens(&mut self, now: Instant) {
+        self.tokens.renew(now);
+    }
+
     /// When it wants to be advanced again.
     pub(crate) fn next_wakeup(&self, now: coracle_base::Now) -> Option<Instant> {
         // The others are not advanced before the init containers are over, but for the one whose image decides the runtime. Containers
@@ -561,6 +566,15 @@ impl PodWorker {
         for container in self.containers.iter_mut().filter(|container| container.awaits_image(pull)) {
             container.image_answered(&pod, address, result, context);
         }
+    }
+
+    /// The image of this canonical name has changed. Returns whether a container waits for it.
+    pub(crate) fn image_changed(&mut self, name: &str, now: Instant) -> bool {
+        let mut waits = false;
+        for container in &mut self.containers {
+            waits |= container.image_changed(name, now);
+        }
+        waits
     }
 
     /// An image is being fetched.

@@ -7,6 +7,15 @@ use coracle_runtime::{Profile, Security};
 
 use crate::pod_spec::PodView;
 
+/// The `runAsUser` of all containers, if they have the same. Ephemeral containers do not count, as under a kubelet.
+pub(crate) fn only_user(pod: &PodView) -> Option<u32> {
+    let spec = pod.spec();
+    let containers = spec.init_containers().chain(spec.containers());
+    let mut users = containers.map(|it| it.security_context().run_as_user().or(spec.security_context().run_as_user()));
+    let first = users.next()??;
+    u32::try_from(first).ok().filter(|_| users.all(|user| user == Some(first)))
+}
+
 /// The rights of a container of a pod; `image_user` is its image's user (empty: root).
 ///
 /// # Errors

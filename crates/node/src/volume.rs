@@ -54,7 +54,12 @@ pub(crate) fn contents(
         return Ok(VolumeSource::EmptyDir { size_limit, in_memory: source.medium() == "Memory" });
     } else if let Some(source) = volume.host_path().present().filter(|_| host_paths) {
         let (path, expects) = (source.path().into(), source.r#type().unwrap_or_default().into());
-        return Ok(VolumeSource::HostPath { path, expects, protected: downward.config.protected_paths.clone() });
+        return Ok(VolumeSource::HostPath {
+            path,
+            expects,
+            protected: downward.config.protected_paths.clone(),
+            fs_group: None,
+        });
     } else if let Some(source) = volume.image().present() {
         let reference = source.reference().to_owned();
         let policy = PullPolicy::of(non_empty(source.pull_policy()), &reference);
@@ -128,7 +133,9 @@ impl Files<'_> {
             // With `fsGroup` only that group reads the token, regardless of the volume's mode. Otherwise any user of the containers must
             // be able to, as with kubelets.
             let grouped = self.downward.pod.spec().security_context().fs_group().is_some();
-            self.add(source.path(), text, grouped.then_some(TOKEN_MODE))
+            self.add(source.path(), text, grouped.then_some(TOKEN_MODE))?;
+            self.contents[self.indexes[source.path()]].owner = crate::security::only_user(self.downward.pod);
+            Ok(())
         } else {
             Err("a source of the projected volume is not supported by this node".into())
         }
@@ -192,7 +199,7 @@ impl Files<'_> {
         }
         let mode = mode.unwrap_or(self.mode) as u32;
         self.budget.spend(budget::levels(path)? * ENTRY_BYTES + contents.len())?;
-        let file = VolumeFile { path: path.into(), contents, mode };
+        let file = VolumeFile { path: path.into(), contents, mode, owner: None };
         if let Some(index) = self.indexes.get(path) {
             self.contents[*index] = file;
         } else {

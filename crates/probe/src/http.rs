@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_runtime::{ByteStream, ProbeResult};
+use http::response::Parts;
 use http::{HeaderName, HeaderValue, Request};
 use http_body_util::Empty;
 use hyper::client::conn::http1;
@@ -18,8 +19,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
+use url::{Position, Url};
 
 use crate::{Connect, authority, open, rooted};
+
+/// The most requests of one probe that follows redirects, as in a kubelet.
+const REQUESTS_MAX: usize = 10;
 
 /// The request of an HTTP probe.
 #[derive(Debug)]
@@ -31,6 +36,13 @@ pub(crate) struct Get<'a> {
     pub(crate) headers: &'a [(String, String)],
 }
 
+impl Get<'_> {
+    fn url(&self, address: IpAddr) -> String {
+        let scheme = if self.https { "https" } else { "http" };
+        format!("{scheme}://{}{}", authority(address, self.host, self.port), rooted(self.path))
+    }
+}
+
 enum Failed {
     /// The probe cannot be made as the pod asks for it.
     Request(String),
@@ -39,10 +51,8 @@ enum Failed {
 }
 
 pub(crate) async fn probe(connect: &impl Connect, address: IpAddr, get: &Get<'_>, timeout: Duration) -> ProbeResult {
-    let scheme = if get.https { "https" } else { "http" };
-    let at = authority(address, get.host, get.port);
-    let url = format!("{scheme}://{at}{}", rooted(get.path));
-    match tokio::time::timeout(timeout, ask(connect, address, get, &at)).await {
+    let url = get.url(address);
+    match tokio::time::timeout(timeout, follow(connect, address, get)).await {
         Err(_) => ProbeResult::Failure(format!(
             "Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
         )),
@@ -50,14 +60,39 @@ pub(crate) async fn probe(connect: &impl Connect, address: IpAddr, get: &Get<'_>
         Ok(Err(Failed::Request(error))) => ProbeResult::Error(error),
         Ok(Ok(200..400)) => ProbeResult::Success,
         Ok(Ok(status)) => {
-            let scheme = scheme.to_uppercase();
+            let scheme = if get.https { "HTTPS" } else { "HTTP" };
             ProbeResult::Failure(format!("{scheme} probe failed with statuscode: {status}"))
         }
     }
 }
 
-async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>, authority: &str) -> Result<u16, Failed> {
-    let request = request(authority, get.path, get.headers)?;
+/// The status of the last answer. A redirect to another host is such an answer.
+async fn follow(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Result<u16, Failed> {
+    let (mut port, mut path, mut https, mut headers) = (get.port, rooted(get.path), get.https, get.headers.to_vec());
+    for _ in 0..REQUESTS_MAX {
+        let next = Get { host: get.host, port, path: &path, https, headers: &headers };
+        let answer = ask(connect, address, &next).await?;
+        let status = answer.status.as_u16();
+        let location = answer.headers.get(http::header::LOCATION).filter(|_| matches!(status, 301..=303 | 307 | 308));
+        let Some(location) = location.map(|location| String::from_utf8_lossy(location.as_bytes())) else {
+            return Ok(status);
+        };
+        let invalid = |error| Failed::Transport(format!("failed to parse Location header {location:?}: {error}"));
+        let from = Url::parse(&next.url(address)).map_err(invalid)?;
+        let to = from.join(&location).map_err(invalid)?;
+        if to.host() != from.host() || !["http", "https"].contains(&to.scheme()) {
+            return Ok(status);
+        }
+        // Go's client keeps a custom `Host` only for a relative location.
+        headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host") || Url::parse(&location).is_err());
+        (port, https) = (to.port_or_known_default().unwrap_or(port), to.scheme() == "https");
+        to[Position::BeforePath..Position::AfterQuery].clone_into(&mut path);
+    }
+    Err(Failed::Transport(format!("stopped after {REQUESTS_MAX} redirects")))
+}
+
+async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Result<Parts, Failed> {
+    let request = request(&authority(address, get.host, get.port), get.path, get.headers)?;
     let stream = open(connect, get.host, get.port).await.map_err(Failed::Transport)?;
     if !get.https {
         return send(stream.compat(), request).await;
@@ -74,7 +109,7 @@ async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>, authority: 
 /// # Errors
 ///
 /// When the other end speaks no TLS, or none that is understood here.
-#[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
+#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
 pub async fn secure(stream: ByteStream, name: ServerName<'static>) -> Result<TlsStream<Compat<ByteStream>>, String> {
     let config = unverified_client(Arc::new(ring::default_provider())).map_err(|error| error.to_string())?;
     let connector = TlsConnector::from(Arc::new(config));
@@ -91,7 +126,7 @@ pub fn unverified_client(provider: Arc<CryptoProvider>) -> Result<ClientConfig, 
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))).with_no_client_auth())
 }
 
-async fn send(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Empty<Bytes>>) -> Result<u16, Failed> {
+async fn send(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Empty<Bytes>>) -> Result<Parts, Failed> {
     let transport = |error: hyper::Error| Failed::Transport(error.to_string());
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(transport)?;
     let answer = sender.send_request(request);
@@ -99,9 +134,9 @@ async fn send(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Empt
     // The connection is driven until the answer's head is there; the probe ignores the body.
     tokio::select! {
         biased;
-        answer = &mut answer => Ok(answer.map_err(transport)?.status().as_u16()),
+        answer = &mut answer => Ok(answer.map_err(transport)?.into_parts().0),
         closed = &mut connection => match answer.await {
-            Ok(answer) => Ok(answer.status().as_u16()),
+            Ok(answer) => Ok(answer.into_parts().0),
             Err(error) => Err(closed.map_or_else(transport, |()| transport(error))),
         }
     }
@@ -159,5 +194,47 @@ impl ServerCertVerifier for AnyCertificate {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_runtime::Connecting;
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio_util::compat::TokioAsyncReadCompatExt as _;
+
+    use super::*;
+
+    fn server(_: Option<&str>, port: u16) -> Connecting {
+        let (client, mut server) = tokio::io::duplex(1024);
+        tokio::spawn(async move {
+            let line = BufReader::new(&mut server).lines().next_line().await.unwrap().unwrap();
+            let (status, location) = match (port, line.split(' ').nth(1).unwrap()) {
+                (80, "/a/relative") => (302, "../sick?why=1"),
+                (80, "/sick?why=1") => (500, ""),
+                (80, "/port") => (308, "http://10.42.0.2:81/well"),
+                (81, "/well") => (200, ""),
+                (80, "/host") => (301, "http://login.example/sick?why=1"),
+                (80, "/loop") => (307, "/loop"),
+                _ => (404, ""),
+            };
+            let answer = format!("HTTP/1.1 {status} X\r\nlocation: {location}\r\ncontent-length: 0\r\n\r\n");
+            server.write_all(answer.as_bytes()).await.unwrap();
+        });
+        Box::pin(std::future::ready(Ok(Box::pin(client.compat()) as ByteStream)))
+    }
+
+    #[tokio::test]
+    async fn a_probe_follows_ten_redirects_on_its_own_host() {
+        let failure = |why: &str| ProbeResult::Failure(why.into());
+        for (path, result) in [
+            ("/a/relative", failure("HTTP probe failed with statuscode: 500")),
+            ("/port", ProbeResult::Success),
+            ("/host", ProbeResult::Success),
+            ("/loop", failure(r#"Get "http://10.42.0.2:80/loop": stopped after 10 redirects"#)),
+        ] {
+            let get = Get { host: None, port: 80, path, https: false, headers: &[] };
+            assert_eq!(probe(&server, [10, 42, 0, 2].into(), &get, Duration::from_mins(1)).await, result, "{path}");
+        }
     }
 }

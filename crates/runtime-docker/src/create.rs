@@ -170,7 +170,7 @@ fn host_config(
         (false, true) => Some(of_sandbox()),
         (false, false) => None,
     };
-    let log = [("max-size", LOG_FILE_SIZE), ("max-file", LOG_FILES)];
+    let log = [("max-size", LOG_FILE_SIZE), ("max-file", LOG_FILES), ("compress", "false")];
     let capability = |name: &String| name.trim_start_matches("CAP_").to_owned();
     let mut config = HostConfig {
         network_mode: Some(of_sandbox()),
@@ -186,7 +186,8 @@ fn host_config(
         readonly_rootfs: Some(security.read_only_root),
         security_opt: Some(security_options(security)?),
         log_config: Some(HostConfigLogConfig {
-            typ: Some("json-file".into()),
+            // `json-file` replaces a character that its cut at 16 KiB splits. A terminal's log has no frames, so it needs the line ends that `local` loses.
+            typ: Some(if spec.terminal.tty { "json-file" } else { "local" }.into()),
             config: Some(log.map(|(name, value)| (name.to_owned(), value.to_owned())).into()),
         }),
         ..HostConfig::default()

@@ -89,6 +89,17 @@ impl Engine {
         let path = self.socket.to_string_lossy();
         let client = Docker::connect_with_unix(&path, REQUEST_SECONDS, API_DEFAULT_VERSION).map_err(failed)?;
         let client = client.negotiate_version().await.map_err(failed)?;
+        // bollard 0.21.1 drops the negotiated version from each path, so a newer Engine would answer in its own.
+        let prefix = format!("/v{}", client.client_version());
+        let client = client.with_request_modifier(move |mut request| {
+            let mut parts = request.uri().clone().into_parts();
+            let path = parts.path_and_query.filter(|path| !path.path().starts_with(&prefix));
+            parts.path_and_query = path.and_then(|path| format!("{prefix}{path}").parse().ok());
+            if let Ok(uri) = parts.try_into() {
+                *request.uri_mut() = uri;
+            }
+            request
+        });
         let version = client.version().await.map_err(failed)?.version.unwrap_or_default();
         Ok((client, format!("docker://{version}")))
     }

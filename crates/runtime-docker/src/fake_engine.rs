@@ -61,6 +61,8 @@ async fn serve(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, answers: 
     let head = String::from_utf8(head).unwrap();
     let (method, path) = head.lines().next().unwrap().trim_end_matches(" HTTP/1.1").split_once(' ').unwrap();
     // `/v1.41/images` is `/images`.
+    // The negotiation has no version yet, and a terminal's log is the same in all.
+    assert!(path.starts_with("/v1.") || path == "/version" || path.contains("/logs?"), "{path} names no version");
     let path = path.strip_prefix("/v1.").map_or(path, |rest| &rest[rest.find('/').unwrap()..]);
     let request = format!("{method} {path}");
     let (status, body) = match answers(&request) {

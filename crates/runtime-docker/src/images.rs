@@ -15,6 +15,7 @@ use self::origin::Origin;
 use crate::engine::{is_missing, sentence};
 use crate::sandbox_image;
 
+pub(crate) mod copy;
 mod fetched;
 mod load;
 mod origin;
@@ -95,6 +96,9 @@ pub(crate) async fn pull(
         });
         return match built {
             Some(found) => Ok(info(image, &found, None)),
+            None if error.contains("no matching manifest") || error.contains("no match for platform") => {
+                Err(ImageError::OtherKind(RuntimeKind::Container, error))
+            }
             None => Err(ImageError::Pull(with_way_out(image, &denied(image, error)))),
         };
     }
@@ -147,8 +151,9 @@ fn is_unknown(error: &str) -> bool {
 
 /// Adds advice to the error for an image that no registry has.
 fn with_way_out(image: &str, error: &str) -> String {
-    if image.contains('@') {
-        // A user cannot build an image with a given digest.
+    let names_registry = image.split_once('/').is_some_and(|(host, _)| host.contains(['.', ':']));
+    if image.contains('@') || (names_registry && is_refusal(error)) {
+        // A user cannot build an image with a given digest, and a private registry's image needs a login.
         return error.to_owned();
     }
     format!("{error}; an image that is built on this node needs no registry: `docker build -t {image} .`")

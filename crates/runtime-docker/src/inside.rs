@@ -117,21 +117,14 @@ fn new_socket(at: SocketAddr, kind: socket2::Type) -> io::Result<socket2::Socket
     let socket = socket2::Socket::new(socket2::Domain::for_address(at), kind, None)?;
     socket.set_nonblocking(true)?;
     socket.set_reuse_address(kind == socket2::Type::STREAM)?;
-    #[cfg(unix)]
     socket.set_reuse_port(true)?;
     socket.bind(&at.into())?;
     Ok(socket)
 }
 
 /// Has this thread be in a network.
-#[cfg(target_os = "linux")]
 fn join(network: &File) -> io::Result<()> {
     nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET).map_err(io::Error::from)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn join(_network: &File) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// The network of a pod that has a sandbox, found once for each sandbox.

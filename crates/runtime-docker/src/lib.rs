@@ -8,6 +8,9 @@
 //! without those labels is touched. The next runtime removes the leftovers of a killed in-memory cluster. Where there is no Engine, the
 //! runtime says so and looks for it again.
 
+// The node shares paths and namespaces with the Engine, so both must run on one Linux.
+#![cfg(target_os = "linux")]
+
 mod cgroup;
 mod create;
 mod datagrams;
@@ -38,8 +41,9 @@ mod watch;
 
 pub use helper::{HelperOptions, start_helper};
 pub use images::DockerImage;
+pub use images::copy::EngineImages;
 pub use inside::{PodNetwork, PodVolume};
 pub use machine::remove_files;
 pub use network::reserve;
-pub use options::{DEFAULT_SOCKET, DockerOptions};
+pub use options::{Connector, DEFAULT_SOCKET, DockerOptions};
 pub use runtime::DockerRuntime;

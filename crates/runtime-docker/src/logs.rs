@@ -167,7 +167,12 @@ impl Reader {
             };
             if !told[output as usize].skips(at) {
                 self.failures = 0;
-                self.heard[output as usize].hear(at, text);
+                let heard = &mut self.heard[output as usize];
+                // The driver `local` of Engine 20.10 drops the line end from the last piece of a long line.
+                let is_last = !self.tty && heard.in_line && text.len() < terminal::PIECE_BYTES;
+                let mended = (is_last && !text.ends_with(b"\n")).then(|| [text, b"\n"].concat());
+                let text = mended.as_deref().unwrap_or(text);
+                heard.hear(at, text);
                 shared.host.log_at(id, output, at, text);
             }
         }

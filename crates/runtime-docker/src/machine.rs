@@ -179,10 +179,15 @@ pub fn remove_files(socket: PathBuf, folder: PathBuf) -> BoxFuture<'static, Resu
 
 /// Whether this process may give files to any group.
 pub(crate) fn gives_away() -> bool {
-    #[cfg(target_os = "linux")]
-    return nix::unistd::geteuid().is_root();
-    #[cfg(not(target_os = "linux"))]
-    true
+    nix::unistd::geteuid().is_root()
+}
+
+/// Gives a group all files of a folder, with a kubelet's modes except setuid. The container confines the links that another pod puts there meanwhile.
+pub(crate) async fn give_to_group(docker: &Docker, cluster: &str, folder: &Path, group: u32) -> Result<(), String> {
+    let script = format!(
+        "chgrp -hR {group} {FILES}; chmod -R ug+rw {FILES}; find {FILES} -depth -type d -exec chmod ug+x,g+s {{}} +"
+    );
+    change(docker, cluster, folder, vec!["/bin/sh".into(), "-c".into(), script]).await
 }
 
 /// Makes a folder that is this user's and a group's, with this mode. New files in it inherit the group.
@@ -196,10 +201,7 @@ pub(crate) async fn make_for_group(
     let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
         return Err(format!("{} is not a volume's folder", folder.display()));
     };
-    #[cfg(target_os = "linux")]
     let user = nix::unistd::geteuid().as_raw();
-    #[cfg(not(target_os = "linux"))]
-    let user = 0;
     let name = format!("{FILES}/{}", name.to_string_lossy());
     let (user, group) = (user.to_string(), group.to_string());
     let command = ["/usr/bin/install", "-d", "-o", &user, "-g", &group, "-m", mode, "--", &name];

@@ -1,12 +1,22 @@
 //! The options of a Docker runtime.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
+use std::sync::Arc;
+
+use coracle_runtime::ByteStream;
+use futures_util::future::BoxFuture;
 
 use crate::owner::Owner;
 
 /// Where Docker Engine listens on Linux.
 pub const DEFAULT_SOCKET: &str = "/var/run/docker.sock";
+
+/// Opens connections that show a container its client's address.
+pub trait Connector: std::fmt::Debug + Send + Sync {
+    /// After any error but `ConnectionRefused`, the runtime connects from the node's own address.
+    fn connect(&self, client: Ipv4Addr, to: SocketAddrV4) -> BoxFuture<'static, std::io::Result<ByteStream>>;
+}
 
 /// Settings of a [`crate::DockerRuntime`].
 #[derive(Clone, Debug)]
@@ -22,13 +32,15 @@ pub struct DockerOptions {
     pub pod_range: (Ipv4Addr, u8),
     /// The folder of the pods' volumes and other files; it is made, with mode 0700. Containers see parts of it. `None`: a temporary one.
     pub state_dir: Option<PathBuf>,
+    /// `None`: containers see the node as the peer of all connections through it.
+    pub connector: Option<Arc<dyn Connector>>,
 }
 
 impl DockerOptions {
     /// A node of a cluster, at the usual socket and with a temporary folder.
     pub fn new(cluster: impl Into<String>, node: impl Into<String>, pod_range: (Ipv4Addr, u8)) -> Self {
         let (cluster, node) = (cluster.into(), node.into());
-        Self { socket: DEFAULT_SOCKET.into(), cluster, node, pod_range, state_dir: None }
+        Self { socket: DEFAULT_SOCKET.into(), cluster, node, pod_range, state_dir: None, connector: None }
     }
 
     /// The name of the node's bridge.

@@ -13,7 +13,8 @@ use bollard::query_parameters::{
 };
 use coracle_api::Uid;
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, RuntimeCommand, RuntimeEvent, Sandbox, VolumeSource,
+    ContainerError, ContainerId, ContainerSpec, FsGroupChangePolicy, RuntimeCommand, RuntimeEvent, Sandbox,
+    VolumeSource,
 };
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
@@ -21,7 +22,7 @@ use tokio::sync::mpsc;
 use crate::engine::{is_conflict, is_missing, pause, sentence};
 use crate::shared::{Shared, State, Tracked, lost, no_create};
 use crate::volume::pins::Pins;
-use crate::volume::{PodDir, image};
+use crate::volume::{Backing, HostPath, PodDir, image};
 use crate::{cgroup, create, images, labels, logs, machine, memory, network, resize, watch};
 
 /// The message for an unknown container.
@@ -108,6 +109,7 @@ impl PodWorker {
 
     async fn have_sandbox(&self, sandbox: &Sandbox) -> Result<(), String> {
         let docker = self.shared.engine.awaited().await?;
+        let _permit = self.shared.start_permit(&self.uid).await?;
         let id = if self.shared.touch(&self.uid) {
             self.remove_strangers(&docker).await?;
             self.ensure_sandbox(&docker, sandbox).await?
@@ -242,6 +244,7 @@ impl PodWorker {
     }
 
     async fn remove_sandbox(&mut self) {
+        self.shared.removed.send_if_modified(|pods| pods.remove(&self.uid));
         let docker = loop {
             let docker = self.shared.engine.connected().await;
             match self.remove_all(&docker).await {
@@ -295,10 +298,29 @@ impl PodWorker {
                 if let Some(group) = group.filter(|_| !machine::gives_away()) {
                     self.make_for_group(&dir, volume, &source, group).await?;
                 }
-                blocking(move || dir.write_volume(&name, &source, group)).await?
+                let policy = if let VolumeSource::HostPath { fs_group, .. } = source { fs_group } else { None };
+                let place = blocking(move || dir.write_volume(&name, &source, group)).await?;
+                // After a restart of the node, a running container keeps the modes that it has set.
+                if let (Backing::Host(host), Some(group), Some(policy)) = (&place, group, policy)
+                    && self.shared.of_pod(&self.uid).is_empty()
+                {
+                    self.give_to_group(host.clone(), group, policy).await?;
+                }
+                place
             }
         };
         self.shared.set_volume(&self.uid, volume, place);
+        Ok(())
+    }
+
+    async fn give_to_group(&self, host: HostPath, group: u32, policy: FsGroupChangePolicy) -> Result<(), String> {
+        let Some(folder) = blocking(move || host.for_group(group, policy)).await? else { return Ok(()) };
+        let docker = self.shared.engine.awaited().await?;
+        let _permit = self.shared.start_permit(&self.uid).await?;
+        // A kubelet goes on too, because some file systems have no owners.
+        if let Err(error) = machine::give_to_group(&docker, &self.shared.options.cluster, &folder, group).await {
+            tracing::warn!(folder = %folder.display(), error, "some files of a volume lack the pod's fsGroup");
+        }
         Ok(())
     }
 
@@ -326,6 +348,7 @@ impl PodWorker {
     async fn create_container(&mut self, spec: ContainerSpec) -> Result<Option<String>, ContainerError> {
         let sandbox = self.sandbox.clone().ok_or_else(|| no_create("the pod has no sandbox"))?;
         let docker = self.shared.engine.awaited().await.map_err(no_create)?;
+        let _permit = self.shared.start_permit(&self.uid).await.map_err(no_create)?;
         let sandbox_id = self.running_sandbox(&docker, &sandbox).await.map_err(no_create)?;
         let parent =
             resize::parent(self.uid.clone(), sandbox_id.clone(), spec.limits.shared).await.map_err(no_create)?;
@@ -378,9 +401,9 @@ impl PodWorker {
         let Some(tracked) = self.shared.container(&id).filter(|tracked| tracked.state == State::Created) else {
             return failed(format!("container {id} is not there to be started"));
         };
-        let docker = match self.shared.engine.client() {
-            Ok(docker) => docker,
-            Err(why) => return failed(why),
+        let (_permit, docker) = match (self.shared.start_permit(&self.uid).await, self.shared.engine.client()) {
+            (Ok(permit), Ok(docker)) => (permit, docker),
+            (Err(why), _) | (_, Err(why)) => return failed(why),
         };
         self.shared.set_state(&id, State::Starting);
         let begun = docker.start_container(&tracked.docker, None::<StartContainerOptions>).await;

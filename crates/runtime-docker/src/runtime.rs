@@ -122,6 +122,15 @@ impl DockerRuntime {
         Box::pin(async move { images::list(&self.shared.engine.client()?).await })
     }
 
+    /// The Engine's images, for copies between members.
+    ///
+    /// # Errors
+    ///
+    /// The Engine is absent.
+    pub fn engine_images(&self) -> Result<crate::EngineImages, String> {
+        self.shared.engine.client().map(crate::EngineImages)
+    }
+
     /// Gives the Engine an archive of images, as `docker save` writes it, and its image this name.
     ///
     /// # Errors
@@ -138,6 +147,7 @@ impl DockerRuntime {
     /// Ends and removes every container of the node, its volumes and its bridge: nothing of it is left. Containers are asked to end, and
     /// have three seconds to.
     async fn remove_everything(&self) {
+        self.shared.starts.close();
         let Ok(docker) = self.shared.engine.client() else { return self.shared.changes.close() };
         // The Engine completes a request that its client drops, and the list below would miss that container.
         let _idle = tokio::time::timeout(CHANGES_WAIT, self.shared.changes.acquire_many(CHANGE_PERMITS)).await;
@@ -185,6 +195,9 @@ impl DockerRuntime {
     /// Hands a command to its pod's worker, which is started with the sandbox and ends when the pod is gone.
     fn dispatch(&self, pod: Uid, command: RuntimeCommand) {
         let starts = matches!(command, RuntimeCommand::CreateSandbox(_) | RuntimeCommand::RemoveSandbox(_));
+        if matches!(command, RuntimeCommand::RemoveSandbox(_)) {
+            self.shared.removed.send_if_modified(|pods| pods.insert(pod.clone()));
+        }
         let adopted = || !self.shared.of_pod(&pod).is_empty();
         let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
         match pods.entry(pod.clone()) {
@@ -341,6 +354,29 @@ async fn connect(address: SocketAddr) -> Result<coracle_runtime::ByteStream, Ope
     dialed(address, TcpStream::connect(address)).await
 }
 
+/// The same with the client's address as its source, where the node can translate it.
+async fn connect_for(
+    options: &DockerOptions,
+    client: Option<SocketAddr>,
+    address: SocketAddr,
+) -> Result<coracle_runtime::ByteStream, OpenError> {
+    // A pod drops packets with its own address, and a pod with the host's network is not on the bridge.
+    if let (Some(connector), Some(SocketAddr::V4(client)), SocketAddr::V4(to)) = (&options.connector, client, address)
+        && !client.ip().is_loopback()
+        && client.ip() != to.ip()
+        && (to.ip().to_bits() ^ options.pod_range.0.to_bits()).leading_zeros() >= options.pod_range.1.into()
+    {
+        match connector.connect(*client.ip(), to).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+                return dialed(address, std::future::ready(Err(error))).await;
+            }
+            Err(error) => tracing::debug!(%client, %to, %error, "a container does not see its client's address"),
+        }
+    }
+    connect(address).await
+}
+
 /// A connection to an address of a pod that is being opened.
 async fn dialed(
     address: SocketAddr,
@@ -440,7 +476,7 @@ impl Runtime for DockerRuntime {
                 _ => None,
             };
             match (is_stream, network) {
-                (true, None) => connect(address).await,
+                (true, None) => connect_for(&shared.options, *from, address).await,
                 (true, Some(network)) => dialed(inside::loopback(*port), network.connect(*port)).await,
                 (false, network) => {
                     let opened = match network {
@@ -477,9 +513,26 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     use coracle_runtime::Sandbox;
+    use futures_util::FutureExt as _;
 
     use super::*;
     use crate::fake_engine::{FakeEngine, FakeHost};
+
+    #[tokio::test]
+    async fn the_ninth_start_waits_and_ends_when_its_pod_is_removed() {
+        let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
+        let shared = Arc::new(Shared::new(options, "unused".into(), Arc::new(FakeHost::default())));
+        let (pod, mut others) = (Uid::from("uid"), Vec::new());
+        while let Some(permit) = shared.start_permit(&"other".into()).now_or_never() {
+            others.push(permit.unwrap());
+        }
+        let mut waiting = std::pin::pin!(shared.start_permit(&pod));
+        assert!(others.len() == 8 && waiting.as_mut().now_or_never().is_none());
+        let (shared, looked) = (Arc::clone(&shared), watch::channel(true).1);
+        let runtime = DockerRuntime { shared, pods: Pods::default(), looked, _temporary: None, threads: None };
+        runtime.command(RuntimeCommand::RemoveSandbox(pod.clone()));
+        assert_eq!(waiting.await.unwrap_err(), "the pod is deleted");
+    }
 
     #[tokio::test]
     async fn the_shutdown_removes_a_sandbox_that_the_engine_is_still_creating() {

@@ -72,6 +72,8 @@ struct KnownSandbox {
 
 /// More than a node has pods, so that only the shutdown waits for permits.
 pub(crate) const CHANGE_PERMITS: u32 = 1 << 24;
+/// How many containers the Engine creates or starts at once. With a hundred, it answers nothing for minutes.
+const STARTS_MAX: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -101,6 +103,9 @@ pub(crate) struct Shared {
     pub(crate) network_ready: tokio::sync::Mutex<bool>,
     /// A task holds one of its [`CHANGE_PERMITS`] while it changes a pod on the Engine. The shutdown closes it.
     pub(crate) changes: tokio::sync::Semaphore,
+    pub(crate) starts: tokio::sync::Semaphore,
+    /// The pods whose removal waits behind their other commands.
+    pub(crate) removed: watch::Sender<BTreeSet<Uid>>,
 }
 
 impl Shared {
@@ -122,6 +127,18 @@ impl Shared {
             protection_known: tokio::sync::Mutex::default(),
             network_ready: tokio::sync::Mutex::new(false),
             changes: tokio::sync::Semaphore::new(CHANGE_PERMITS as usize),
+            starts: tokio::sync::Semaphore::new(STARTS_MAX),
+            removed: watch::Sender::default(),
+        }
+    }
+
+    /// Waits until the Engine may create or start one more container.
+    pub(crate) async fn start_permit(&self, pod: &Uid) -> Result<tokio::sync::SemaphorePermit<'_>, String> {
+        let mut removed = self.removed.subscribe();
+        tokio::select! {
+            biased;
+            permit = self.starts.acquire() => permit.map_err(|_| "the node stops".into()),
+            _ = removed.wait_for(|pods| pods.contains(pod)) => Err("the pod is deleted".into()),
         }
     }
 

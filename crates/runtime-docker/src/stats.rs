@@ -57,6 +57,6 @@ fn usage_of(stats: &ContainerStatsResponse) -> Usage {
         cpu_nanos: cpu.unwrap_or_default(),
         memory_bytes: memory.usage.unwrap_or_default().saturating_sub(idle),
         processes: stats.pids_stats.as_ref().and_then(|pids| pids.current).unwrap_or_default(),
-        fuel: None,
+        ..Usage::default()
     }
 }

@@ -17,7 +17,9 @@ pub(crate) mod image;
 pub(crate) mod pins;
 pub(crate) mod protected;
 
-use coracle_runtime::{ContainerSpec, Mount, Propagation, Sandbox, StorageUse, VolumeFile, VolumeSource};
+use coracle_runtime::{
+    ContainerSpec, FsGroupChangePolicy, Mount, Propagation, Sandbox, StorageUse, VolumeFile, VolumeSource,
+};
 use pins::Pins;
 
 /// The most of a termination message that is read: Kubernetes' own bound.
@@ -43,6 +45,19 @@ pub(crate) struct HostPath {
     pub(crate) path: PathBuf,
     pub(crate) expects: String,
     pub(crate) protected: Vec<PathBuf>,
+}
+
+impl HostPath {
+    /// The folder whose files get a pod's `fsGroup`. `None`: the policy leaves them alone.
+    pub(crate) fn for_group(&self, group: u32, policy: FsGroupChangePolicy) -> Result<Option<PathBuf>, String> {
+        let folder = fs::canonicalize(&self.path).map_err(at("read", &self.path))?;
+        if self.protected.iter().flat_map(fs::canonicalize).any(|path| path.starts_with(&folder)) {
+            return Err(format!("fsGroup would change the node's own files in {}", folder.display()));
+        }
+        let found = fs::metadata(&folder).map_err(at("read", &folder))?;
+        let matches = found.gid() == group && found.mode() & 0o2770 == 0o2770;
+        Ok((policy == FsGroupChangePolicy::Always || !matches).then_some(folder))
+    }
 }
 
 /// Where a volume of a pod is.
@@ -138,7 +153,7 @@ impl PodDir {
                 replace_files(&folder, files, group)?;
                 Ok(Backing::Given(folder))
             }
-            VolumeSource::HostPath { path, expects, protected } => {
+            VolumeSource::HostPath { path, expects, protected, .. } => {
                 protected::check(Path::new(path), protected)?;
                 host_path(Path::new(path), expects)?;
                 Ok(Backing::Host(HostPath {
@@ -362,13 +377,12 @@ fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(),
     let mut options = fs::OpenOptions::new();
     let mut opened = options.write(true).create_new(true).mode(0o600).open(&path).map_err(at("write", &path))?;
     opened.write_all(&file.contents).map_err(at("write", &path))?;
+    let owner = file.owner.filter(|_| crate::machine::gives_away());
+    let mode = if owner.is_some() { 0o600 } else { file.mode };
     // The pod's group may read it, regardless of the volume's mode.
-    let mode = if group.is_some() { file.mode | 0o040 } else { file.mode };
+    let mode = if group.is_some() { mode | 0o040 } else { mode };
     fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(at("write", &path))?;
-    match group {
-        Some(group) => std::os::unix::fs::chown(&path, None, Some(group)).map_err(at("give away", &path)),
-        None => Ok(()),
-    }
+    std::os::unix::fs::chown(&path, owner, group).map_err(at("give away", &path))
 }
 
 /// Makes a link through `..data` for each name, and removes those of names that are no more.

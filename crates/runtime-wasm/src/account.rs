@@ -59,6 +59,8 @@ pub(crate) struct Account {
     pub(crate) niceness: AtomicI32,
     /// What its container asks for, in thousandths of a core.
     pub(crate) weight: AtomicU64,
+    pub(crate) requests: AtomicU64,
+    pub(crate) traps: AtomicU64,
 }
 
 impl Account {
@@ -82,6 +84,8 @@ impl Account {
             fuel: limits.fuel_per_second.map(|per_second| bucket(per_second.max(1))),
             niceness: AtomicI32::default(),
             weight: AtomicU64::default(),
+            requests: AtomicU64::default(),
+            traps: AtomicU64::default(),
         };
         account.set_cpu(limits, now);
         account
@@ -158,6 +162,8 @@ impl Account {
             cpu_nanos: self.cpu_nanos.load(Ordering::Relaxed),
             memory_bytes: self.memory.used(),
             processes: 0,
+            requests: Some(self.requests.load(Ordering::Relaxed)),
+            traps: Some(self.traps.load(Ordering::Relaxed)),
             fuel: self.metered.then(|| self.fuel_used.load(Ordering::Relaxed)),
         }
     }

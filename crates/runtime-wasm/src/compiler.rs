@@ -3,7 +3,8 @@
 //! The cost of an image is the size of its functions. Small and large images have separate queues, and each queue takes the cheapest first.
 //! Cranelift compiles a small image directly. Winch compiles a large one first, and Cranelift follows at a low priority.
 //! New instances then take the optimised code; a running instance keeps the code that it started with.
-//! A state folder keeps only optimised code. A cache keeps quick code too, because a short test ends before Cranelift does.
+//! Under virtual time Winch compiles every image that it can, and its code stays. Otherwise a state folder keeps only optimised code.
+//! A cache keeps quick code too, because a short test ends before Cranelift does.
 
 mod cache;
 mod machine_code;
@@ -11,6 +12,7 @@ mod queue;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -77,11 +79,16 @@ struct Entry {
     is_slow: watch::Sender<bool>,
 }
 
+/// Chooses the engine of an image's final code.
+type Choice = fn(&Engines, Metering, Calls) -> Result<Arc<Flavor>, String>;
+
 /// An image to compile.
 #[derive(Clone)]
 struct Job {
     digest: String,
-    /// The engine of its optimised code.
+    /// The name of its kept code: the digest, and a suffix if a format has converted the program.
+    key: String,
+    /// The engine of its final code.
     flavor: Arc<Flavor>,
     calls: Calls,
     cost: u64,
@@ -190,8 +197,24 @@ impl Compiler {
     }
 
     async fn build(self: &Arc<Self>, image: &Image, metering: Metering, entry: &Entry) -> Result<Arc<Program>, String> {
+        if metering == Metering::Virtual && self.quick_start {
+            match self.build_with(Engines::quick, image, metering, entry).await {
+                Ok(program) => return Ok(program),
+                Err(error) => tracing::debug!(digest = image.digest, error, "no quick code"),
+            }
+        }
+        self.build_with(Engines::flavor, image, metering, entry).await
+    }
+
+    async fn build_with(
+        self: &Arc<Self>,
+        engine: Choice,
+        image: &Image,
+        metering: Metering,
+        entry: &Entry,
+    ) -> Result<Arc<Program>, String> {
         let digest = image.digest.clone();
-        let (job, kept) = self.run(&self.reading, image.size, move |this| this.read(digest, metering)).await?;
+        let (job, kept) = self.run(&self.reading, image.size, move |this| this.read(engine, digest, metering)).await?;
         if let Some(compiled) = kept {
             return Program::new(job.flavor, &compiled, job.imports);
         }
@@ -241,29 +264,32 @@ impl Compiler {
     }
 
     /// Reads an image and looks for its kept code. A waiting job holds no contents: the compilation reads them again.
-    fn read(&self, digest: String, metering: Metering) -> Result<(Job, Option<Compiled>), String> {
-        let bytes = self.contents(&digest)?;
+    fn read(&self, engine: Choice, digest: String, metering: Metering) -> Result<(Job, Option<Compiled>), String> {
+        let (bytes, key) = self.contents(&digest)?;
         let imports = offers::imports(&bytes);
         let is_concurrent = imports.iter().any(|import| self.interfaces().is_concurrent(import));
         let calls = if is_concurrent { Calls::Concurrent } else { offers::calls(&bytes) };
-        let flavor = self.engines.flavor(metering, calls)?;
+        let flavor = engine(&self.engines, metering, calls)?;
         let kept = match &self.cache {
-            Some(cache) => MachineCode::cached(cache, &flavor, &digest).and_then(|code| code.load(&flavor.engine).ok()),
-            None => self.files.load(&flavor, &digest),
+            Some(cache) => MachineCode::cached(cache, &flavor, &key).and_then(|code| code.load(&flavor.engine).ok()),
+            None => self.files.load(&flavor, &key),
         };
-        Ok((Job { digest, flavor, calls, cost: code_size(&bytes), imports }, kept))
+        Ok((Job { digest, key, flavor, calls, cost: code_size(&bytes), imports }, kept))
     }
 
-    fn contents(&self, digest: &str) -> Result<Bytes, String> {
+    /// The program to compile, and the key of its code. Runtimes with other formats may share the kept code.
+    fn contents(&self, digest: &str) -> Result<(Bytes, String), String> {
         let stored = self.images.contents(digest).map_err(|error| format!("{:#}", wasmtime::Error::new(error)))?;
-        Ok(adapted(&self.formats, &stored).map_or(stored, Bytes::from))
+        let Some(program) = adapted(&self.formats, &stored) else { return Ok((stored, digest.to_owned())) };
+        let key = format!("{digest}-{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(&program));
+        Ok((program.into(), key))
     }
 
     fn quick_program(&self, job: &Job) -> Result<Arc<Program>, String> {
-        let flavor = self.engines.quick(job.calls)?;
-        let compile = || MachineCode::compile(&flavor, &self.contents(&job.digest)?, 0);
+        let flavor = self.engines.quick(Metering::Off, job.calls)?;
+        let compile = || MachineCode::compile(&flavor, &self.contents(&job.digest)?.0, 0);
         let compiled = match &self.cache {
-            Some(cache) => MachineCode::load_through(cache, &flavor, &job.digest, compile)?,
+            Some(cache) => MachineCode::load_through(cache, &flavor, &job.key, compile)?,
             None => compile()?.load(&flavor.engine)?,
         };
         Program::new(flavor, &compiled, job.imports.clone())
@@ -274,12 +300,12 @@ impl Compiler {
     }
 
     fn optimise(&self, job: &Job, niceness: i32) -> Result<Compiled, String> {
-        let compile = || MachineCode::compile(&job.flavor, &self.contents(&job.digest)?, niceness);
+        let compile = || MachineCode::compile(&job.flavor, &self.contents(&job.digest)?.0, niceness);
         if let Some(cache) = &self.cache {
-            return MachineCode::load_through(cache, &job.flavor, &job.digest, compile);
+            return MachineCode::load_through(cache, &job.flavor, &job.key, compile);
         }
         let was_stored = self.images.has(&job.digest);
-        let compiled = self.files.keep(&job.flavor, &job.digest, &compile()?);
+        let compiled = self.files.keep(&job.flavor, &job.key, &compile()?);
         // An image that was removed during its compilation leaves no file.
         if was_stored && !self.images.has(&job.digest) {
             self.files.remove(&job.digest);

@@ -5,7 +5,10 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
-use wasmtime::{Collector, Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig, Strategy};
+use wasmtime::{
+    Collector, Config, Enabled, Engine, InstanceAllocationStrategy, OperatorCost, PoolingAllocationConfig, Strategy,
+    VariableOperatorCost,
+};
 
 use crate::guest::Guest;
 use crate::interface::Interfaces;
@@ -61,8 +64,10 @@ pub(crate) struct Engines {
     concurrent: OnceLock<Result<Arc<Flavor>, String>>,
     /// For containers that ask for fuel.
     metered: OnceLock<Result<Arc<Flavor>, String>>,
-    /// For quick code: the counterparts of `plain` and `concurrent`.
-    quick: [OnceLock<Result<Arc<Flavor>, String>>; 2],
+    /// For the other containers under virtual time.
+    timed: OnceLock<Result<Arc<Flavor>, String>>,
+    /// For quick code: the counterparts of `plain`, `concurrent` and `timed`.
+    quick: [OnceLock<Result<Arc<Flavor>, String>>; 3],
     max_instances: u32,
     stack_bytes: usize,
     instances: Arc<Permits>,
@@ -73,12 +78,13 @@ pub(crate) struct Engines {
 impl Engines {
     pub(crate) fn new(max_instances: u32, stack_bytes: usize, slicing: Slicing, interfaces: Interfaces) -> Self {
         let instances = Arc::new(Permits::new(max_instances as usize));
-        let [plain, concurrent, metered] = [const { OnceLock::new() }; 3];
+        let [plain, concurrent, metered, timed] = [const { OnceLock::new() }; 4];
         Self {
             plain,
             concurrent,
             metered,
-            quick: [const { OnceLock::new() }; 2],
+            timed,
+            quick: [const { OnceLock::new() }; 3],
             max_instances,
             stack_bytes,
             instances,
@@ -98,19 +104,26 @@ impl Engines {
             (Metering::Off, Calls::Single) => &self.plain,
             (Metering::Off, Calls::Concurrent) => &self.concurrent,
             (Metering::On, _) => &self.metered,
+            (Metering::Virtual, _) => &self.timed,
         };
         self.once(flavor, || match metering {
             Metering::Off => self.start_pooled(calls),
             // Not pooled: few ask for fuel, clusters under virtual time are small, and another pool would reserve as much address
             // space again.
-            Metering::On => Flavor::new(None, metering, Calls::Concurrent, Strategy::Cranelift, self),
+            Metering::On | Metering::Virtual => {
+                Flavor::new(None, metering, Calls::Concurrent, Strategy::Cranelift, self)
+            }
         })
     }
 
-    /// The engine that compiles with Winch. It has no pool, because it makes instances only until the optimised code is ready.
-    pub(crate) fn quick(&self, calls: Calls) -> Result<Arc<Flavor>, String> {
-        let flavor = &self.quick[usize::from(calls == Calls::Concurrent)];
-        self.once(flavor, || Flavor::new(None, Metering::Off, calls, Strategy::Winch, self))
+    /// The engine that compiles with Winch. It has no pool, because it makes instances only in tests, or until the optimised code is ready.
+    pub(crate) fn quick(&self, metering: Metering, calls: Calls) -> Result<Arc<Flavor>, String> {
+        let (index, calls) = match metering {
+            Metering::Off => (usize::from(calls == Calls::Concurrent), calls),
+            Metering::Virtual => (2, Calls::Concurrent),
+            Metering::On => return Err("only Cranelift counts fuel for a limit".into()),
+        };
+        self.once(&self.quick[index], || Flavor::new(None, metering, calls, Strategy::Winch, self))
     }
 
     fn once(
@@ -127,7 +140,9 @@ impl Engines {
     }
 
     fn start_pooled(&self, calls: Calls) -> wasmtime::Result<Flavor> {
-        Flavor::new(Some(self.max_instances), Metering::Off, calls, Strategy::Cranelift, self).or_else(|error| {
+        // wasmtime commits all tables of a pool at once. Windows does not overcommit, so an idle pool would take gigabytes.
+        let pool = (!cfg!(windows)).then_some(self.max_instances);
+        Flavor::new(pool, Metering::Off, calls, Strategy::Cranelift, self).or_else(|error| {
             tracing::warn!(%error, "no pool of Wasm instances: fewer can run, and they start slower");
             self.instances.lower_to(UNPOOLED_INSTANCES_MAX as usize);
             Flavor::new(None, Metering::Off, calls, Strategy::Cranelift, self)
@@ -146,24 +161,24 @@ impl Flavor {
         let Engines { interfaces, stack_bytes, .. } = engines;
         let mut config = Config::new();
         config.strategy(compiler);
-        if compiler == Strategy::Winch {
-            // Cranelift still compiles the trampolines, and only a native debugger reads unwind tables.
-            config.cranelift_opt_level(wasmtime::OptLevel::None).native_unwind_info(cfg!(windows));
-            // A single thread writes these tables while the pod waits. Without them a trap still names its functions, but no offsets.
-            config.generate_address_map(false).debug_symbols(false);
-        }
         let is_virtual = engines.slicing.is_by_fuel();
-        if is_virtual {
-            // A test waits for the compiler, and seldom for its guests. Fuel counts WebAssembly's instructions, so virtual time stays the same.
-            config.cranelift_opt_level(wasmtime::OptLevel::None).native_unwind_info(cfg!(windows));
+        if is_virtual || compiler == Strategy::Winch {
+            // A test waits for the compiler, and seldom for its guests. Beside Winch, Cranelift still compiles the trampolines.
+            // Only a native debugger reads unwind tables and symbols.
+            config.cranelift_opt_level(wasmtime::OptLevel::None).native_unwind_info(cfg!(windows)).debug_symbols(false);
+        }
+        // A single thread writes this table while the pod waits for quick code. Without it a trap still names its functions, but no offsets.
+        config.generate_address_map(is_virtual || compiler != Strategy::Winch);
+        if metering == Metering::Virtual {
+            config.operator_cost(flat_costs());
         }
         let is_concurrent = calls == Calls::Concurrent;
         config.wasm_component_model_async(is_concurrent).concurrency_support(is_concurrent);
         // Under virtual time fuel ends each slice, and no thread advances the epoch.
-        config.epoch_interruption(!is_virtual).consume_fuel(metering == Metering::On);
+        config.epoch_interruption(!is_virtual).consume_fuel(metering != Metering::Off);
         // A stack is address space until a guest goes deep. Without zeroing, a pooled stack would keep those pages after the guest's end.
         config.max_wasm_stack(*stack_bytes).async_stack_size(stack_bytes + HOST_STACK_BYTES).async_stack_zeroing(true);
-        // The default depends on the features that an embedder's build enables. `docs/guests/README.md` has the reasons for this one.
+        // The default depends on the features that an embedder's build enables. `docs/reference/guests/README.md` has the reasons for this one.
         config.collector(Collector::DeferredReferenceCounting);
         let compiling = config.clone();
         if let Some(instances) = pool {
@@ -175,6 +190,21 @@ impl Flavor {
         let compatibility = compatibility(&engine);
         Ok(Self { engine, compiling, modules, components, offered: interfaces.offered(), compatibility })
     }
+}
+
+/// Winch's costs of instructions, so that a seed gives the same run with both compilers. Winch has no garbage-collected arrays.
+fn flat_costs() -> OperatorCost {
+    let variable = VariableOperatorCost {
+        memory_copy_per_byte: 0,
+        memory_fill_per_byte: 0,
+        memory_init_per_byte: 0,
+        table_copy_per_element: 0,
+        table_fill_per_element: 0,
+        table_init_per_element: 0,
+        table_grow_per_element: 0,
+        ..VariableOperatorCost::new()
+    };
+    OperatorCost { variable, ..OperatorCost::new() }
 }
 
 fn pooling(instances: u32) -> PoolingAllocationConfig {

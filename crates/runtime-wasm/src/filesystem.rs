@@ -196,7 +196,7 @@ impl Call {
 fn resolve(mounts: &Mounts, start: &Dir, path: &str, access: Access, blocks: bool) -> io::Result<(Descriptor, String)> {
     let dir = cap_std::fs::Dir::from_std_file(start.dir.try_clone()?);
     let found = mounts.resolve(dir, start.perms.write_not_permitted(), Path::new(path), access)?;
-    let name = found.name.into_string().map_err(|_| io::Error::from_raw_os_error(libc::EILSEQ))?;
+    let name = found.name.into_string().map_err(|_| io::Error::from_raw_os_error(coracle_os::errno::EILSEQ))?;
     Ok((Descriptor::Dir(folder(found.dir, found.read_only, blocks)), name))
 }
 

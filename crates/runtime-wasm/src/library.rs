@@ -210,6 +210,8 @@ impl Library {
             None if error.is::<InFunction>() => CallErrorKind::Trap,
             None => CallErrorKind::Invalid,
         };
+        let is_trap = !matches!(kind, CallErrorKind::Invalid | CallErrorKind::ResultTooLarge);
+        container.account.traps.fetch_add(is_trap.into(), Ordering::Relaxed);
         // The cause comes first, because the bound may cut a long backtrace.
         let outer = error.chain().take(error.chain().count() - 1).map(|context| format!("\n{context}"));
         let message = exit::bounded(&std::iter::once(error.root_cause().to_string()).chain(outer).collect::<String>());
@@ -217,9 +219,7 @@ impl Library {
         let fatal = match (memory, container.account.charge_fuel(0)) {
             (Some(cause), _) if !matches!(cause, MemoryExceeded::Call { .. }) => Some(exit::out_of_memory(cause)),
             (_, Err(exhausted)) => exit::over_a_limit(&exhausted.into()),
-            _ if !matches!(kind, CallErrorKind::Invalid | CallErrorKind::ResultTooLarge)
-                && self.failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX =>
-            {
+            _ if is_trap && self.failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX => {
                 Some(exit::trapped(&format!("{FAILURES_MAX} calls in a row failed: {}", error.root_cause())))
             }
             _ => None,
@@ -296,6 +296,7 @@ pub(crate) fn call(
                 ready = ready => ready.ok_or_else(|| "the container ends".to_owned()),
                 () = sleep(timeout) => Err(format!("the container had no free instance for {timeout:?}")),
             };
+            container.account.requests.fetch_add(ready.is_ok().into(), Ordering::Relaxed);
             let attempt = match ready {
                 Err(why) => Attempt::Refused(job, why),
                 Ok((_slot, start)) => Attempt::Ended(match run(&own, &container, start, Some(job), timeout).await {

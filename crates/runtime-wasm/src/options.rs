@@ -54,6 +54,7 @@ pub struct WasmOptions {
     /// The most large images that are compiled at one time for waiting pods, 1 or more. As many small ones are compiled beside them.
     pub compile_concurrency: usize,
     /// Whether a large image starts on quickly compiled code until its optimised code is ready. The default is true; it applies on x86-64.
+    /// Under virtual time, it gives such code for good to every guest without a limit of fuel.
     pub quick_start: bool,
     /// The memory of all guests together, which runtimes may share. The default has no limit: a node gives one that fits its machine.
     pub memory: Arc<NodeMemory>,

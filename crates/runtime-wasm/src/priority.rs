@@ -4,6 +4,8 @@
 
 use std::ops::RangeInclusive;
 
+pub(crate) use coracle_os::thread::lower_priority as for_spinning;
+
 /// The niceness that guests that spin have, beside the process's own, where services leave them enough (`shares.rs`).
 const SPINNING: RangeInclusive<i32> = 5..=19;
 /// How much more of the processor a thread has than one that is a step nicer (the kernel's sched-nice-design.rst).
@@ -22,22 +24,6 @@ pub(crate) fn while_spinning(cpu_weight: u64) -> i32 {
     let steps = (1_000.0 / weight(cpu_weight) as f64).log(STEP);
     (SPINNING.start() + steps.round() as i32).clamp(*SPINNING.start(), *SPINNING.end())
 }
-
-/// Adds to the niceness that this new thread inherited.
-#[cfg(target_os = "linux")]
-pub(crate) fn for_spinning(niceness: i32) {
-    use rustix::process::{getpriority_process, setpriority_process};
-
-    // On Linux, `None` means the calling thread.
-    if let Ok(inherited) = getpriority_process(None) {
-        // Where the kernel refuses, the thread keeps its priority.
-        let _ = setpriority_process(None, (inherited + niceness).min(*SPINNING.end()));
-    }
-}
-
-/// Elsewhere niceness belongs to the whole process: guests run at its own.
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn for_spinning(_niceness: i32) {}
 
 #[cfg(test)]
 mod tests {

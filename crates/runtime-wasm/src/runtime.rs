@@ -180,6 +180,11 @@ impl WasmRuntime {
         canonical_image_name(name).is_ok_and(|name| self.shared.images.find(&name).is_some())
     }
 
+    /// The node's store, for reading. Changes go through [`Self::import`] and [`Self::remove`].
+    pub fn images(&self) -> &ImageStore {
+        &self.shared.images
+    }
+
     /// The imported images, by name. Built-in ones are not among them.
     pub fn list(&self) -> Vec<Image> {
         self.shared.images.list()

@@ -324,6 +324,7 @@ impl Service {
         if request.uri().authority().is_none() && !request.headers().contains_key(http::header::HOST) {
             return plain(StatusCode::BAD_REQUEST, "the request names no host\n");
         }
+        self.container.account.requests.fetch_add(1, Ordering::Relaxed);
         if let Some(application) = &self.container.application {
             // Boxed, so that the requests of other services have no room for it.
             Box::pin(self.respond_by_route(application, request, from)).await
@@ -422,6 +423,7 @@ impl Service {
 
     /// Notes how a request failed: in the log, and as the container's end if it was over a limit.
     fn broken(&self, error: &wasmtime::Error) -> Response<WasiBody> {
+        self.container.account.traps.fetch_add(1, Ordering::Relaxed);
         self.container.stderr(&self.shared).line(&format!("a request failed: {}", exit::explanation(error)));
         if let Some(exit) = exit::over_a_limit(error) {
             self.fatal.send_replace(Some(exit));

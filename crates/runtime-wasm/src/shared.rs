@@ -216,24 +216,14 @@ pub(crate) struct PullRequest {
 }
 
 /// The file system that a folder is on.
-#[cfg(unix)]
 fn disk_use(dir: &Path) -> DiskUse {
-    match rustix::fs::statvfs(dir) {
-        Ok(found) => DiskUse {
-            capacity: found.f_blocks.saturating_mul(found.f_frsize),
-            available: found.f_bavail.saturating_mul(found.f_frsize),
-        },
+    match coracle_os::disk::space(dir) {
+        Ok(space) => DiskUse { capacity: space.bytes.capacity, available: space.bytes.available },
         Err(error) => {
             tracing::warn!(dir = %dir.display(), %error, "cannot tell how full the disk is");
             DiskUse::default()
         }
     }
-}
-
-/// This platform does not measure the file system, so its images stay.
-#[cfg(not(unix))]
-fn disk_use(_dir: &Path) -> DiskUse {
-    DiskUse::default()
 }
 
 /// An image of the node's own store: nothing is fetched.

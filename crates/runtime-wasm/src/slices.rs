@@ -47,7 +47,7 @@ use wasmtime::{Engine, EngineWeak};
 use crate::account::Account;
 use crate::shares::{Shares, Spins};
 use crate::spinning::{Away, Left, Threads};
-use crate::thread_time::Whole;
+use crate::thread_time::{Turn, Whole};
 use crate::wakes::{Noted, Notes};
 
 /// The length of an epoch tick, and of a time slice.
@@ -331,7 +331,7 @@ impl Slicing {
 
     /// Whether guests that do not ask for it have their instructions counted.
     pub(crate) fn metering(&self) -> Metering {
-        if self.is_by_fuel() { Metering::On } else { Metering::Off }
+        if self.is_by_fuel() { Metering::Virtual } else { Metering::Off }
     }
 
     /// Adds an engine whose guests are to be sliced.
@@ -401,9 +401,10 @@ impl<F: Future> Guest<F> {
         if ticker.is_closed() {
             return Poll::Pending;
         }
-        let (now, mut time) = (Instant::now(), Whole::begin());
+        let now = Instant::now();
+        let time = Turn::begin(now);
         let polled = self.run(task, Slice::Begins, now);
-        let nanos = time.look();
+        let nanos = time.end(Instant::now());
         account.charge_cpu(nanos);
         ticker.shares.answered(nanos, account.weight.load(Ordering::Relaxed));
         polled
@@ -573,7 +574,10 @@ where
 /// Whether instructions are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Metering {
+    /// For a limit of fuel.
     On,
+    /// Only for virtual time. Bulk operations count as one instruction, so both compilers count alike.
+    Virtual,
     Off,
 }
 

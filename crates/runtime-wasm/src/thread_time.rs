@@ -1,57 +1,87 @@
 //! CPU time of a guest's turns on this thread, or of the thread that it has for itself. It tells time and decides nothing.
 
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use coracle_os::thread::{CPU_LAG_NANOS, cpu_nanos};
+
+/// The most by which [`Turn`] overstates a turn that lost its core.
+const ERROR_MAX: Duration = Duration::from_micros(100);
+
+thread_local! {
+    /// The last reading of this thread's clock, with its moment.
+    static READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
+}
+
+/// The CPU time of one turn. The thread's clock takes a system call, which costs as much as a short turn, so turns share its readings.
+pub(crate) struct Turn {
+    began: Instant,
+    /// The thread's clock, at most [`ERROR_MAX`] earlier.
+    before: u64,
+}
+
+impl Turn {
+    pub(crate) fn begin(now: Instant) -> Self {
+        let recent = READING.get().filter(|(at, _)| now.duration_since(*at) < ERROR_MAX);
+        Self { began: now, before: recent.map_or_else(|| read(now), |(_, nanos)| nanos) }
+    }
+
+    /// The turn's nanoseconds.
+    pub(crate) fn end(self, now: Instant) -> u64 {
+        let lasted = now.duration_since(self.began);
+        let nanos = lasted.as_nanos() as u64;
+        if lasted < ERROR_MAX { nanos } else { nanos.min(read(now).saturating_sub(self.before) + CPU_LAG_NANOS) }
+    }
+}
+
+fn read(now: Instant) -> u64 {
+    let nanos = cpu_nanos();
+    READING.set(Some((now, nanos)));
+    nanos
+}
+
 /// All CPU time of this thread, including the cost of sleeping and waking.
 pub(crate) struct Whole(u64);
 
 impl Whole {
     pub(crate) fn begin() -> Self {
-        Self(thread_cpu_nanos())
+        Self(cpu_nanos())
     }
 
     /// The nanoseconds since the last look.
     pub(crate) fn look(&mut self) -> u64 {
-        let now = thread_cpu_nanos();
+        let now = cpu_nanos();
         now.saturating_sub(std::mem::replace(&mut self.0, now))
     }
 }
 
-/// CPU time of this thread, in nanoseconds.
-#[cfg(unix)]
-fn thread_cpu_nanos() -> u64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    #[expect(unsafe_code, reason = "the standard library has no clock of a thread's CPU time")]
-    // SAFETY: `time` is a valid place for the answer, and the clock exists on every Unix that wasmtime runs on.
-    let result = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
-    if result == 0 { time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64 } else { 0 }
-}
-
-/// Where a thread's CPU time cannot be asked for, the time it was scheduled for stands in.
-#[cfg(not(unix))]
-fn thread_cpu_nanos() -> u64 {
-    use std::time::Instant;
-
-    static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
-    START.get_or_init(Instant::now).elapsed().as_nanos() as u64
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     /// Keeps the thread busy for `nanos`.
     fn work(nanos: u64) {
-        let until = thread_cpu_nanos() + nanos;
-        while thread_cpu_nanos() < until {}
+        let until = cpu_nanos() + nanos;
+        while cpu_nanos() < until {}
     }
 
     #[test]
     fn a_turn_that_waited_for_the_core_is_told_without_the_wait() {
-        let mut time = Whole::begin();
+        let (mut whole, turn) = (Whole::begin(), Turn::begin(Instant::now()));
         work(3_000_000);
         std::thread::sleep(Duration::from_millis(30));
-        let told = time.look();
-        assert!((3_000_000..6_000_000).contains(&told), "{told}");
+        for told in [turn.end(Instant::now()), whole.look()] {
+            assert!((3_000_000..6_000_000).contains(&told), "{told}");
+        }
+    }
+
+    #[test]
+    fn a_turn_does_not_pay_for_earlier_work_of_its_thread() {
+        Turn::begin(Instant::now()).end(Instant::now());
+        work(5_000_000);
+        let turn = Turn::begin(Instant::now());
+        std::thread::sleep(Duration::from_millis(10));
+        let told = turn.end(Instant::now());
+        assert!(told < 3_000_000, "{told}");
     }
 }

@@ -334,6 +334,7 @@ fn set_mode(file: &cap_std::fs::File, mode: u32) -> io::Result<()> {
 }
 
 #[cfg(not(unix))]
+#[expect(clippy::unnecessary_wraps, reason = "it fails on Unix")]
 fn set_mode(_file: &cap_std::fs::File, _mode: u32) -> io::Result<()> {
     Ok(())
 }
@@ -381,7 +382,7 @@ mod tests {
         std::fs::write(home.join("data/token"), "marker").unwrap();
         std::os::unix::fs::symlink("data", home.join("link")).unwrap();
         let (path, protected) = (home.to_str().unwrap().to_owned(), vec![home.join("data")]);
-        node.note("home", &VolumeSource::HostPath { path, expects: String::new(), protected });
+        node.note("home", &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None });
         let (volume, path) = ("home".to_owned(), "/host".to_owned());
         let mounts = vec![Mount { volume, path, sub_path: None, read_only: false, propagation: Propagation::None }];
         let id = ContainerId { pod: "uid".into(), container: "web".to_owned(), instance: 0 };

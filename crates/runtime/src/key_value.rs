@@ -3,9 +3,10 @@
 use std::pin::Pin;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 /// A call of one bucket.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyValueCall {
     /// Whether there is such a bucket for the pod: [`KeyValueAnswer::Done`].
     Open,
@@ -39,7 +40,7 @@ pub enum KeyValueCall {
 }
 
 /// The result of a call.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyValueAnswer {
     /// The write is durable.
     Done,
@@ -57,7 +58,7 @@ pub enum KeyValueAnswer {
 }
 
 /// Why a call failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum KeyValueError {
     /// There cannot be a bucket of this name.
     #[error("no such store")]

@@ -30,8 +30,9 @@ pub use session::{
     ByteReader, ByteWriter, Opening, Resize, Session, SessionExit, SessionKind, SessionSpec, TerminalSize,
 };
 pub use spec::{
-    ContainerSpec, Course, HostAlias, HostPort, Limits, Mount, Namespaces, PodMetadata, Profile, Propagation, Resolver,
-    RuntimeKind, Sandbox, Security, SharedLimits, Terminal, VolumeFile, VolumeSource, check_memory_limit,
+    ContainerSpec, Course, FsGroupChangePolicy, HostAlias, HostPort, Limits, Mount, Namespaces, PodMetadata, Profile,
+    Propagation, Resolver, RuntimeKind, Sandbox, Security, SharedLimits, Terminal, VolumeFile, VolumeSource,
+    check_memory_limit,
 };
 
 /// A Node with this annotation and the value `fake` has no machine behind it. It is kept Ready, and its pods are data
@@ -40,6 +41,12 @@ pub const FAKE_NODE_ANNOTATION: &str = "kwok.x-k8s.io/node";
 
 /// The annotation in which a Node lists its host's functions: their canonical image names, separated by commas.
 pub const FUNCTIONS_ANNOTATION: &str = "coracle.dev/functions";
+
+/// With a Service's name, the label of the Nodes whose host has that service.
+pub const HOST_SERVICE_LABEL: &str = "service.coracle.dev/";
+
+/// The label of a worker's Node. `kubectl get nodes` shows it as the role.
+pub const WORKER_ROLE: &str = "node-role.kubernetes.io/worker";
 
 /// Which instance of which container of which pod. A restarted container is another instance.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -268,6 +275,10 @@ pub struct Usage {
     pub processes: u64,
     /// Instructions since it started, where they are counted.
     pub fuel: Option<u64>,
+    /// A guest's HTTP requests and calls since it started. `None`: the container is no guest.
+    pub requests: Option<u64>,
+    /// The instances of a guest that failed in a request or a call: by a trap, a limit or a timeout.
+    pub traps: Option<u64>,
 }
 
 /// The bytes that a WebAssembly container without `limits.ephemeral-storage` may keep outside volumes. An untrusted guest could fill the disk

@@ -137,6 +137,17 @@ pub struct VolumeFile {
     pub contents: Bytes,
     /// The permission bits.
     pub mode: u32,
+    /// The user who gets the file with mode 0600, if the runtime has users and may give files away.
+    pub owner: Option<u32>,
+}
+
+/// When the files of a persistent volume get the pod's `fsGroup`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FsGroupChangePolicy {
+    /// Before each pod starts.
+    Always,
+    /// Only if the volume's top folder lacks the group or its permissions.
+    OnRootMismatch,
 }
 
 /// The source of a volume.
@@ -158,6 +169,8 @@ pub enum VolumeSource {
         /// The node's absolute paths that the volume must not show. The runtime refuses a mount of one or of a path below it, and
         /// hides those below the mount. Empty for a claim's folder that the node itself made.
         protected: Vec<PathBuf>,
+        /// `None`: the files keep their group, as those of a `hostPath` do in Kubernetes.
+        fs_group: Option<FsGroupChangePolicy>,
     },
     /// Exactly these files, replaced as a whole whenever the command is given again.
     Files(Vec<VolumeFile>),

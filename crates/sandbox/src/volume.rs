@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, Weak};
 use cap_std::ambient_authority;
 use cap_std::fs::{Dir, OpenOptions};
 use coracle_disk::folders;
+use coracle_os::{errno, names};
 use coracle_runtime::{ContainerSpec, Mount, StorageUse, VolumeFile, VolumeSource};
 
 use self::mounts::MountedFile;
@@ -100,7 +101,7 @@ impl Folder {
     /// A folder inside a volume, where guests control the names.
     fn inside(dir: Dir, path: &Path, open: &OpenFiles) -> io::Result<Self> {
         Ok(Self {
-            host: path_of_open(&dir, path),
+            host: path_of_open(&dir, path)?,
             held: Some(Arc::new((dir, open.acquire()?))),
             in_use: Arc::default(),
         })
@@ -134,7 +135,7 @@ impl PodDir {
             VolumeSource::EmptyDir { size_limit: _, in_memory: _ } => {
                 fs::create_dir_all(self.scratch().join(name)).map_err(|error| error.to_string())
             }
-            VolumeSource::HostPath { path, expects, protected } => host_path(Path::new(path), expects, protected),
+            VolumeSource::HostPath { path, expects, protected, .. } => host_path(Path::new(path), expects, protected),
             VolumeSource::Files(contents) => replace_files(&self.given().join(name), contents),
             VolumeSource::Image { .. } => Err("an image volume takes a registry".to_owned()),
         }
@@ -192,6 +193,7 @@ impl PodDir {
         }
         let root = Root::create(own.join("root"), spec, &mounts.preopens)?;
         let message = PathBuf::from(absolute(&spec.termination_message_path));
+        names::check(&message).map_err(|error| format!("make the termination message: {error}"))?;
         if mounts.innermost(&message).is_none() {
             let parent = message.parent().unwrap_or(&message).to_string_lossy();
             let mut folder = root.folder(&parent)?;
@@ -207,6 +209,7 @@ impl PodDir {
             mounts.preopens.push(root.preopen());
         }
         for (file, path) in single_files {
+            names::check(path).map_err(|error| format!("mount {path}: {error}"))?;
             let inside = PathBuf::from(absolute(path));
             let at = mount_point(&mut mounts, &root, &inside);
             at.and_then(|at| mounts.mount_file(inside, at, file)).map_err(|error| format!("mount {path}: {error}"))?;
@@ -239,7 +242,7 @@ impl PodDir {
         let name = one_component(&mount.volume)?;
         let sub_path = mount.sub_path.as_deref().filter(|path| !path.is_empty());
         let failed = |error: io::Error| match sub_path {
-            Some(path) if error.raw_os_error() == Some(libc::EPERM) => {
+            Some(path) if error.raw_os_error() == Some(errno::EPERM) => {
                 format!("subPath {path:?} is outside of its volume")
             }
             Some(path) => format!("mount subPath {path:?}: {error}"),
@@ -298,17 +301,24 @@ enum Mounted {
 }
 
 /// A path to the opened folder, even if its original path was replaced.
-#[cfg(unix)]
-fn path_of_open(dir: &Dir, _path: &Path) -> PathBuf {
-    use std::os::fd::AsRawFd as _;
-    let open = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
-    Path::new(open).join(dir.as_raw_fd().to_string())
+#[cfg(target_os = "linux")]
+#[expect(clippy::unnecessary_wraps, reason = "it fails on macOS")]
+fn path_of_open(dir: &Dir, _path: &Path) -> io::Result<PathBuf> {
+    Ok(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(dir)).into())
 }
 
-/// Elsewhere a folder that is open cannot be moved.
-#[cfg(not(unix))]
-fn path_of_open(_dir: &Dir, path: &Path) -> PathBuf {
-    path.to_owned()
+/// On macOS no path leads through `/dev/fd`, but one may begin with a device and an inode (Apple's QA1113).
+#[cfg(target_os = "macos")]
+fn path_of_open(dir: &Dir, _path: &Path) -> io::Result<PathBuf> {
+    use cap_std::fs::MetadataExt as _;
+    dir.dir_metadata().map(|found| format!("/.vol/{}/{}", found.dev(), found.ino()).into())
+}
+
+/// Windows moves no folder that is open or holds an open one. A link could be replaced, so the path has none.
+#[cfg(windows)]
+fn path_of_open(dir: &Dir, path: &Path) -> io::Result<PathBuf> {
+    let direct = path.canonicalize()?;
+    mounts::expect(mounts::identity(&dir.dir_metadata()?), &mounts::metadata_of(&direct, false)?).map(|()| direct)
 }
 
 /// Copies a file with its mode into a new folder.
@@ -401,6 +411,12 @@ fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
         let path = path.display().to_string();
         move |error: io::Error| format!("write {path}: {error}")
     };
+    let mut seen = BTreeMap::new();
+    for VolumeFile { path, .. } in contents {
+        if let Some(other) = seen.insert(names::folded(path.as_ref()), path).filter(|other| *other != path) {
+            return Err(format!("this system does not support both {other:?} and {path:?}, which differ only in case"));
+        }
+    }
     fs::create_dir_all(dir).map_err(failed(dir))?;
     let mut wanted = BTreeSet::new();
     for file in contents {
@@ -411,7 +427,7 @@ fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
         if fs::read(&path).ok().as_deref() != Some(&*file.contents) {
             folders::replace(&path, &file.contents, file.mode).map_err(failed(&path))?;
         }
-        wanted.insert(path);
+        wanted.insert(PathBuf::from(&names::folded(path.as_os_str())));
     }
     remove_unwanted(dir, &wanted).map_err(failed(dir))
 }
@@ -419,10 +435,11 @@ fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
 fn remove_unwanted(dir: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        if wanted.contains(&path) {
+        let folded = PathBuf::from(&names::folded(path.as_os_str()));
+        if wanted.contains(&folded) {
             continue;
         }
-        let holds_wanted = wanted.iter().any(|wanted| wanted.starts_with(&path));
+        let holds_wanted = wanted.iter().any(|wanted| wanted.starts_with(&folded));
         match fs::symlink_metadata(&path)?.is_dir() {
             true if holds_wanted => remove_unwanted(&path, wanted)?,
             true => fs::remove_dir_all(&path)?,
@@ -473,6 +490,7 @@ pub fn one_component(name: &str) -> Result<&Path, String> {
 
 /// A path without a root and without `..`.
 fn relative(path: &str) -> Result<&Path, String> {
+    names::check(path).map_err(|error| error.to_string())?;
     let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
     if inside && !path.is_empty() {
         Ok(Path::new(path))

@@ -13,6 +13,7 @@ use coracle_store::NameKey;
 use crate::affinity::Surroundings;
 use crate::pod_info::{PodInfo, PodKey};
 use crate::resources::Resources;
+use crate::runtimes::NodeRuntimes;
 use crate::score::default_domains;
 use crate::terms::Labels;
 
@@ -46,6 +47,7 @@ pub(crate) struct NodeSpec {
     pub(crate) allocatable: Resources,
     pub(crate) pods_max: i64,
     pub(crate) image_imports: ImageImports,
+    pub(crate) runtimes: Option<Box<NodeRuntimes>>,
 }
 
 impl NodeSpec {
@@ -56,6 +58,7 @@ impl NodeSpec {
         let functions = node["metadata"]["annotations"][FUNCTIONS_ANNOTATION].as_str().unwrap_or_default();
         Self {
             image_imports: imports.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default(),
+            runtimes: NodeRuntimes::of(object).map(Box::new),
             labels: object.metadata().labels.clone(),
             domains: default_domains(&object.metadata().labels),
             taints: spec.taints().collect(),
@@ -122,6 +125,8 @@ pub(crate) struct ClusterView {
     namespaces: BTreeMap<String, Labels>,
     /// The nodes with an image that imports an interface of a host program.
     with_imports: BTreeSet<Arc<str>>,
+    /// The nodes that publish their runtimes.
+    with_runtimes: BTreeSet<Arc<str>>,
     /// The images that are functions on some node.
     functions: BTreeSet<String>,
     /// The current surroundings of the latest templates, oldest first.
@@ -175,7 +180,7 @@ impl ClusterView {
     }
 
     /// Notes a changed node or namespace, after which terms may mean other domains and pods.
-    fn reshaped(&mut self) {
+    pub(crate) fn reshaped(&mut self) {
         self.version += 1;
         self.followed.clear();
     }
@@ -224,6 +229,8 @@ impl ClusterView {
         }
         self.with_imports.remove(name);
         self.with_imports.extend((!spec.image_imports.is_empty()).then(|| Arc::clone(name)));
+        self.with_runtimes.remove(name);
+        self.with_runtimes.extend(spec.runtimes.is_some().then(|| Arc::clone(name)));
         let known = self.nodes.remove(name).or_else(|| self.absent.remove(name)).unwrap_or_default();
         let has_functions = !known.spec.functions.is_empty() || !spec.functions.is_empty();
         self.nodes.insert(Arc::clone(name), Node { name: Arc::clone(name), spec, ..known });
@@ -245,7 +252,13 @@ impl ClusterView {
         imports
     }
 
+    /// The runtimes of the nodes that publish them.
+    pub(crate) fn runtimes(&self) -> Vec<&NodeRuntimes> {
+        self.with_runtimes.iter().filter_map(|name| self.nodes.get(name)?.spec.runtimes.as_deref()).collect()
+    }
+
     pub(crate) fn remove_node(&mut self, name: &str) {
+        self.with_runtimes.remove(name);
         self.with_imports.remove(name);
         self.absent.extend(self.nodes.remove_entry(name).filter(|(_, node)| !node.pods.is_empty()));
         if !self.functions.is_empty() {

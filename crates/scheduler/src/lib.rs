@@ -13,6 +13,7 @@ mod preempt;
 mod queue;
 mod reasons;
 mod resources;
+mod runtimes;
 mod scheduler;
 mod score;
 mod terms;
@@ -20,4 +21,5 @@ mod volumes;
 
 pub use decision::{Decision, Victim};
 pub use events::{SchedulerEvent, SeriesRecorder};
+pub use runtimes::{Needs, NodeRuntimes};
 pub use scheduler::Scheduler;

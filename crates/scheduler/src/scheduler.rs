@@ -9,7 +9,9 @@ mod search;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_api::resources::{NAMESPACES, NODES, PODS};
+use coracle_api::images::IMAGES;
+use coracle_api::resources::{NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES};
+use coracle_api::typed::PersistentVolume;
 use coracle_api::{GroupResource, Object, ObjectKey};
 use coracle_base::{Instant, Now, Rng, TokenBucket, caught};
 use coracle_store::{Change, Sweep, View};
@@ -72,6 +74,17 @@ impl Scheduler {
 
     /// Takes note of a change.
     pub fn observe(&mut self, change: &Change) {
+        // Each decision reads these objects from its view.
+        let is_read = |object: &Arc<Object>| match &object.key().resource {
+            resource if *resource == PERSISTENT_VOLUMES => {
+                PersistentVolume(&object.value(None)).pending_move().is_some()
+            }
+            resource => *resource == IMAGES || *resource == RUNTIME_CLASSES,
+        };
+        if change.old.as_ref().or(change.new.as_ref()).is_some_and(is_read) {
+            self.cluster.reshaped();
+            self.queue.wake_all(self.now);
+        }
         match (&change.old, &change.new) {
             (old, Some(new)) => {
                 self.take(new);
@@ -286,7 +299,7 @@ impl Scheduler {
                 return self.refuse(pod, format!("0/{nodes} nodes are available: {why}."));
             }
         };
-        let refusals = match self.find(pod, &volumes, rng) {
+        let refusals = match self.find(view, pod, &volumes, rng) {
             Ok(node) => {
                 self.cluster.place(pod, &node);
                 self.queue.wake_for_pods(self.now);

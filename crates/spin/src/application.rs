@@ -85,8 +85,11 @@ impl Loader<'_> {
         let mut head = [0; 8];
         if (self.source.content)(&locked.source.digest)
             .is_some_and(|path| File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok())
+            && wasmparser::Parser::is_core_wasm(&head)
         {
-            check_is_component(&head)?;
+            return Err(
+                "a core module is not supported in an image; `spin registry push` and `coracle run` convert it".into(),
+            );
         }
         let root = self.source.folder.join(index.to_string());
         for file in &locked.files {
@@ -127,18 +130,9 @@ impl Loader<'_> {
     }
 }
 
-/// Spin converts a core module when it loads or pushes one. That takes wit-component, which the binary lacks.
-pub(crate) fn check_is_component(program: &[u8]) -> Result<(), String> {
-    let advice = "build it for wasm32-wasip2, or publish it with `spin registry push`, which converts it";
-    if wasmparser::Parser::is_core_wasm(program) {
-        Err(format!("a core module is not supported; {advice}"))
-    } else {
-        Ok(())
-    }
-}
-
 /// A file's path, if it stays below its root.
 pub(crate) fn inside(path: &str) -> io::Result<PathBuf> {
+    Path::new(path).iter().try_for_each(coracle_os::names::check)?;
     let path: PathBuf = Path::new(path).components().filter(|part| *part != path::Component::CurDir).collect();
     let is_plain = path.components().all(|part| matches!(part, path::Component::Normal(_)));
     if is_plain && (1..=LEVELS_MAX).contains(&path.components().count()) {

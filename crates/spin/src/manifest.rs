@@ -11,7 +11,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::application::{check_is_component, inside};
+use crate::adapt::componentized;
+use crate::application::inside;
 use crate::locked::{self, Locked};
 use crate::router::Routes;
 
@@ -148,14 +149,13 @@ impl Packer {
         let source = self.root.join(component.source.as_str().ok_or(remote)?);
         let program =
             self.read(&source, true).map_err(|why| format!("{why}; `spin build` makes a component's source"))?;
-        check_is_component(&self.programs[&program])?;
         let pattern = |text: &String| Pattern::new(text).map_err(|error| format!("exclude_files {text:?}: {error}"));
         let excluded = component.exclude_files.iter().map(pattern).collect::<Result<Vec<_>, _>>()?;
         let mut files = BTreeMap::new();
         for entry in &component.files {
             for (from, to) in self.matches(entry, &excluded)? {
                 let to = inside(&to.to_string_lossy()).map_err(|error| format!("{}: {error}", to.display()))?;
-                files.insert(to.to_string_lossy().into_owned(), self.read(&from, false)?);
+                files.insert(to.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/"), self.read(&from, false)?);
             }
         }
         Ok(json!({
@@ -206,7 +206,10 @@ impl Packer {
         let failed = |error: io::Error| format!("cannot read {}: {error}", path.display());
         let full = || format!("the programs and files may have at most {PACKED_BYTES_MAX} bytes");
         let room = self.room.checked_sub(path.metadata().map_err(failed)?.len()).ok_or_else(full)?;
-        let bytes = fs::read(path).map_err(failed)?;
+        let mut bytes = fs::read(path).map_err(failed)?;
+        if is_program {
+            bytes = componentized(bytes).map_err(|why| format!("{}: {why}", path.display()))?;
+        }
         let (digest, kept) = (digest(&bytes), if is_program { &mut self.programs } else { &mut self.files });
         if kept.insert(digest.clone(), bytes).is_none() {
             self.room = room;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::Revision;
 use coracle_api::storage::attribute;
+use coracle_api::{Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
 
-use crate::apply::attempt;
+use crate::apply::{Edits, attempt};
 use crate::cache::TypedCache;
 use crate::root::Root;
 use crate::window::Window;
@@ -89,6 +89,22 @@ impl Store {
             Arc::make_mut(&mut self.window).advance(Arc::make_mut(&mut self.root), self.time, edits);
         }
         Ok(outcome.applied)
+    }
+
+    /// Takes objects of another store at `revision`, in order; `None` removes one. Each object keeps its own revision.
+    ///
+    /// Such a store skips revisions, so [`View::snapshot`] does not work for it.
+    pub fn mirror(&mut self, revision: Revision, time: Timestamp, objects: Vec<(ObjectKey, Option<Arc<Object>>)>) {
+        let (before, window) = (self.root.revision, Arc::make_mut(&mut self.window));
+        self.time = self.time.max(time);
+        self.cache.expire(self.time);
+        if !objects.is_empty() {
+            let root = Arc::make_mut(&mut self.root);
+            root.revision = before.max(Revision(revision.0.saturating_sub(1)));
+            let edits = Edits { pools: root.pools.clone(), objects };
+            window.advance(root, self.time, edits);
+        }
+        window.trim(self.time, self.options.window, self.options.window_bytes, before);
     }
 
     /// The current view.

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use coracle_api::json::items;
+use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::typed::{
     Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, Event, Pod, StringMap,
 };
+use coracle_base::Timestamp;
 use serde_json::Value;
 
-use crate::finding::Finding;
-use crate::value::{Reported, counted, scope, word};
+use crate::finding::{Finding, Weight};
+use crate::value::{Reported, counted, scope, target, word};
 use crate::{Log, Sight};
 
 /// How many containers of one pod are examined.
@@ -19,6 +22,10 @@ const ENDED_KEPT: i64 = 5;
 const STABLE_AFTER: Duration = Duration::from_mins(10);
 /// By how much two runs may differ that end for the same cause.
 const RUN_SLACK: Duration = Duration::from_secs(5);
+/// For this long a start has no result: the program may yet listen, or crash.
+const STARTING_FOR: Duration = Duration::from_secs(5);
+/// How many parts of a failed pull's message are shown.
+const PULL_ERRORS_MAX: usize = 4;
 /// The reason of the states and of the Event that the action `RestartAllContainers` causes.
 const RESTARTING_ALL: &str = "RestartingAllContainers";
 
@@ -41,6 +48,11 @@ pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: ContainerStatus<'_>)
         && last.reason() != "ContainerStatusUnknown"
         && lasted < STABLE_AFTER
         && sight.now.saturating_since(running) < lasted + RUN_SLACK
+}
+
+/// Whether something has only just begun.
+pub(crate) fn is_recent(sight: &Sight<'_>, start: Option<Timestamp>) -> bool {
+    start.is_some_and(|start| sight.now.saturating_since(start) < STARTING_FOR)
 }
 
 /// The first container that fails, or else the first one that is on its way.
@@ -132,6 +144,13 @@ impl Examined<'_> {
             ("is not on the node, and imagePullPolicy is Never", "Check the image's name and imagePullPolicy.")
         } else if says(&["invalid reference"]) {
             ("has an invalid name", "Correct the image's name.")
+        } else if says(&["no node sent it"]) {
+            ("was imported or built on another node, which cannot send it", "Start a node that has the image.")
+        } else if says(&["another architecture", "no matching manifest", "no match for platform"]) {
+            (
+                "is not built for the node's architecture",
+                "Build it for that architecture, or run the pod on another node.",
+            )
         } else if says(&["not WebAssembly"]) {
             (
                 "is not WebAssembly, and the node cannot run it",
@@ -144,14 +163,29 @@ impl Examined<'_> {
         } else {
             ("cannot be pulled", "Check the image's name, and that the node reaches the registry.")
         };
-        let finding = Finding::failing(format!("The image {image} of {owner} {fault}."))
-            .detail(format!("The node says: {said}."))
-            .advise(remedy);
+        // Each runtime adds its own error, and one line would cut them off.
+        let errors = said.splitn(PULL_ERRORS_MAX, "; ").map(|error| format!("The node says: {error}."));
+        let finding = errors.fold(Finding::failing(format!("The image {image} of {owner} {fault}.")), Finding::detail);
+        if says(&["denied", "unauthorized"]) && self.lacks_accounts_secrets() {
+            return finding.detail("Its ServiceAccount has imagePullSecrets that the pod lacks. A pod gets them only at its creation.").run(
+                "Restart the workload, or create the pod again. A pod that names its own imagePullSecrets gets no others.",
+                format!("kubectl delete {}", target(self.pod.json())),
+            );
+        }
+        let finding = finding.advise(remedy);
         // An imported image serves no volume.
         if of_volume.is_some() {
             return finding;
         }
-        finding.run("Or import the image on the node's machine.", format!("coracle image import {} FILE", word(image)))
+        finding.run("Or import the image on any member.", format!("coracle image import {} FILE", word(image)))
+    }
+
+    fn lacks_accounts_secrets(&self) -> bool {
+        let (namespace, spec) = (self.pod.metadata().namespace(), self.pod.spec());
+        let Ok(Some(account)) = self.sight.object(SERVICE_ACCOUNTS, namespace, spec.service_account_name()) else {
+            return false;
+        };
+        items(&account, "imagePullSecrets").iter().any(|secret| !spec.image_pull_secrets().json().contains(secret))
     }
 
     /// The node's message names a missing object, so this rule reads no Secret.
@@ -186,8 +220,10 @@ impl Examined<'_> {
 
     fn running(&self) -> Finding {
         let probe = if self.status.started() == Some(true) { "readiness" } else { "startup" };
-        let Some(failure) = self.probe_failure(probe) else {
-            return Finding::waiting(format!("Container {} runs and is not ready yet.", self.name));
+        let is_new = is_recent(self.sight, self.status.state().running().started_at());
+        let Some(failure) = self.probe_failure(probe).filter(|_| !is_new) else {
+            let finding = Finding::waiting(format!("Container {} runs and is not ready yet.", self.name));
+            return if is_new { finding.weighs(Weight::Starting) } else { finding };
         };
         let cause = format!("Container {} fails its {}.", self.name, self.probe(probe));
         // A startup probe is expected to fail for a while.

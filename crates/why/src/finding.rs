@@ -28,6 +28,8 @@ pub(crate) enum Weight {
     Coming,
     /// The pod waits for room, which another pod in trouble may hold.
     Crowded,
+    /// The pod has just got its room. A crash in the next seconds would explain the wait of the others.
+    Starting,
     /// The pod holds its room after its stop signal.
     Lingering,
     Broken,

@@ -19,6 +19,8 @@ pub enum Role {
     Follower,
     /// It follows without a vote.
     Learner,
+    /// It only runs pods, outside the Raft group.
+    Worker,
     /// It does not answer.
     Away,
 }
@@ -35,9 +37,6 @@ pub struct Member {
     pub role: Role,
     /// Whether it counts towards a majority.
     pub votes: bool,
-    /// Whether it joined as a worker, which never votes.
-    #[serde(default)]
-    pub is_worker: bool,
     /// `ADDRESS:PORT`
     pub address: Option<String>,
     /// Its version of Coracle, where it was asked and answered.
@@ -46,6 +45,8 @@ pub struct Member {
     pub away_since: Option<String>,
     /// The seconds that its wall clock is ahead of the observer's, where it was asked and answered. Negative: it is behind.
     pub clock_offset: Option<i64>,
+    /// Where it was asked and no path works: each `ADDRESS:PORT` that the observer dialled, with the error in brackets.
+    pub unreachable_at: Option<String>,
 }
 
 /// All members.
@@ -57,7 +58,7 @@ pub struct Members {
     pub leader: Option<u64>,
     /// One sentence about the next loss.
     pub summary: String,
-    /// Sentences about wrong clocks, and about silent voters that another member could replace.
+    /// Sentences about wrong clocks, unreachable addresses, and silent voters that another member could replace.
     #[serde(default)]
     pub warnings: Vec<String>,
     /// The members, by id.
@@ -87,7 +88,8 @@ impl Members {
             member.role = Role::Follower;
         }
         let leader = items.iter().find(|member| member.role == Role::Leader).map(|member| member.id);
-        let warnings = wrong_clocks(&items).chain(leader.and_then(|_| wasted_vote(&items))).collect();
+        let warnings = wrong_clocks(&items).chain(unreachable(own, &items));
+        let warnings = warnings.chain(leader.and_then(|_| wasted_vote(&items))).collect();
         Self { own, leader, summary, warnings, items }
     }
 
@@ -138,10 +140,22 @@ fn wrong_clocks(members: &[Member]) -> impl Iterator<Item = String> {
     })
 }
 
+/// Names the addresses that the observer cannot reach.
+fn unreachable(own: u64, members: &[Member]) -> impl Iterator<Item = String> {
+    let observer = members.iter().find(|member| member.id == own).map_or("This member", |member| &member.name);
+    members.iter().filter_map(move |Member { name, unreachable_at, .. }| {
+        Some(format!(
+            "{observer} cannot reach {name} at {}, and no other member relays. \
+             If {name} runs, let one of the two machines accept TCP connections at its port.",
+            unreachable_at.as_ref()?
+        ))
+    })
+}
+
 /// A machine that has lost its data directory joins as a new member, and its old self keeps the vote.
 fn wasted_vote(members: &[Member]) -> Option<String> {
     let Member { id, name, .. } = members.iter().find(|member| member.votes && member.role == Role::Away)?;
-    let heir = &members.iter().find(|member| member.role == Role::Learner && !member.is_worker)?.name;
+    let heir = &members.iter().find(|member| member.role == Role::Learner)?.name;
     Some(format!(
         "Member {name} is silent and keeps its vote, while {heir} has none. \
          If {name} or its data is gone for good, pass the vote on: coracle members remove {id}"
@@ -161,9 +175,9 @@ mod tests {
             votes: id <= voters,
             address: None,
             version: None,
-            is_worker: false,
             away_since: None,
             clock_offset: None,
+            unreachable_at: None,
         };
         Members::new(1, (1..).zip(["desk", "laptop", "kitchen"]).zip(roles).map(member).collect())
     }
@@ -220,7 +234,7 @@ mod tests {
         assert_eq!(Members::new(1, items.clone()).warnings, [""; 0]);
         items.push(Member { id: 4, name: "kitchen-4".into(), role: Learner, votes: false, ..items[0].clone() });
         assert!(Members::new(1, items.clone()).warnings[0].ends_with("coracle members remove 3"));
-        items[3].is_worker = true;
+        items[3].role = Role::Worker;
         assert_eq!(Members::new(1, items).warnings, [""; 0]);
     }
 }

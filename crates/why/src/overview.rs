@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::explanation::find;
 use crate::sight::whole;
 use crate::value::{namespace, title};
-use crate::{Members, Sight, Verdict, pod};
+use crate::{Log, Members, Sight, Verdict, pod};
 
 /// How many nodes and pods in trouble an overview explains, each.
 const UNWELL_MAX: usize = 10;
@@ -89,8 +89,22 @@ pub struct Unwell {
     pub subject: String,
     /// A node has none.
     pub namespace: Option<String>,
-    /// The cause in one sentence, without a look at logs.
+    /// The cause in one sentence.
     pub cause: String,
+    /// The log of the last crash, which the driver should read for [`Self::quote`].
+    #[serde(skip)]
+    pub wanted: Option<Log>,
+}
+
+impl Unwell {
+    /// Finds the cause again, in a sight that has the wanted log.
+    pub fn quote(&mut self, sight: &Sight<'_>) {
+        if let (Some(namespace), Some(log)) = (&self.namespace, &self.wanted)
+            && let Ok(Some(pod)) = sight.object(PODS, namespace, &log.pod)
+        {
+            self.cause = find(sight, &pod).cause;
+        }
+    }
 }
 
 /// A port of a Service on every node.
@@ -132,7 +146,9 @@ fn tally(sight: &Sight<'_>, mut objects: Vec<&Arc<Object>>, is_well: impl Fn(&Ob
     let unwell = objects.iter().take(UNWELL_MAX).map(|object| {
         let object = whole(object);
         let namespace = Some(namespace(&object).to_owned()).filter(|namespace| !namespace.is_empty());
-        Unwell { subject: title(&object), namespace, cause: find(sight, &object).cause }
+        let finding = find(sight, &object);
+        let wanted = finding.logs.into_iter().find(|log| log.parameter == "1");
+        Unwell { subject: title(&object), namespace, cause: finding.cause, wanted }
     });
     Tally { total, well: total - objects.len(), unwell: unwell.collect() }
 }

@@ -36,7 +36,11 @@ pub(crate) fn worst(sight: &Sight<'_>, pods: &[&Arc<Object>]) -> Option<Finding>
     };
     let findings = troubled(false).chain(troubled(true)).map(|pod| {
         let pod = whole(pod);
-        find(sight, Pod(&pod)).detail(format!("This is about pod {}.", name(&pod))).involving(pod)
+        let mut finding = find(sight, Pod(&pod));
+        if finding.weight == Weight::Coming && container::is_recent(sight, Pod(&pod).metadata().creation_timestamp()) {
+            finding.weight = Weight::Starting;
+        }
+        finding.detail(format!("This is about pod {}.", name(&pod))).involving(pod)
     });
     findings.min_by_key(|finding| std::cmp::Reverse(finding.weight))
 }

@@ -3,7 +3,7 @@
 use coracle_api::Fields;
 use coracle_api::resources::{JOBS, PODS, REPLICA_SETS};
 use coracle_api::scale_to_zero::ANNOTATION;
-use coracle_api::typed::{AnyObject, CronJob, Event, Job, Workload};
+use coracle_api::typed::{AnyObject, CronJob, Event, Job, Pod, Workload};
 use serde_json::Value;
 
 use crate::finding::{Finding, Weight};
@@ -52,13 +52,18 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
     }
     let counts @ [wanted, present, available, updated] = counts(kind, workload);
     let is_complete = is_complete(workload, counts);
-    let tally = format!("The {kind} wants {}: {available} available, {updated} up to date.", counted(wanted, "pod"));
     let mut pods = sight.owned(PODS, workload.json());
     if kind == "Deployment" {
         for set in sight.owned(REPLICA_SETS, workload.json()) {
             pods.extend(sight.owned(PODS, &set.fields(Fields::Only(&[("metadata", Fields::All)]))));
         }
     }
+    // The status counts the pods of a lost machine until its node's grace period ends.
+    let lost = pods.iter().filter(|pod| {
+        sight.away(pod.attribute("spec.nodeName")).is_some() && !pod.is_terminating() && Pod(&whole(pod)).is_ready()
+    });
+    let available = available.saturating_sub_unsigned(lost.count() as u64).max(0);
+    let tally = format!("The {kind} wants {}: {available} available, {updated} up to date.", counted(wanted, "pod"));
     // An evicted pod stays beside its replacement.
     pods.retain(|pod| !is_complete || pod.attribute("status.phase") != "Failed");
     let refused = if present < wanted || updated < wanted { refusal(sight, workload.json()) } else { None };

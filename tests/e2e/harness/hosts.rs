@@ -113,6 +113,43 @@ impl Hosts {
         finish(within(&self.names[host], &rule)).ok();
     }
 
+    /// Lets a host accept no connections, as a laptop's firewall does. `nft flush ruleset` opens it again.
+    #[track_caller]
+    pub(crate) fn close_firewall(&self, host: usize) {
+        let rules =
+            "table ip firewall { chain input { type filter hook input priority 0; iifname eth0 ct state new drop; }; }";
+        self.exec(host, &["nft", rules]).ok();
+    }
+
+    /// Moves a host into a private network behind the hub, which hides it by NAT. `forwarded` is a port of the hub that leads to its API.
+    #[track_caller]
+    pub(crate) fn put_behind_nat(&self, host: usize, forwarded: Option<u16>) {
+        let (own, router) = (format!("192.168.{host}.2"), format!("192.168.{host}.1"));
+        self.move_to(host, &own);
+        ip(&["-n", &self.hub, "addr", "add", &format!("{router}/24"), "dev", "hub"]);
+        ip(&["-n", &self.names[host], "route", "add", "default", "via", &router]);
+        let forwarding = forwarded.map_or_else(String::new, |port| format!("tcp dport {port} dnat to {own}:6443;"));
+        let rules = format!(
+            "table ip router{host} {{ \
+               chain before {{ type nat hook prerouting priority -100; {forwarding} }}; \
+               chain through {{ type filter hook forward priority 0; ct status dnat accept; ip daddr {own} ct state new drop; }}; \
+               chain after {{ type nat hook postrouting priority 100; ip saddr {own} masquerade; }}; }}"
+        );
+        ip(&["netns", "exec", &self.hub, "nft", &rules]);
+        ip(&["netns", "exec", &self.hub, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"]);
+    }
+
+    /// Runs a step with this thread in a host's network. Its sockets and its child processes are there.
+    pub(crate) fn inside<T>(&self, host: usize, step: impl FnOnce() -> T) -> T {
+        let open = |path: &str| std::fs::File::open(path).expect("the namespace exists");
+        let enter = |file| nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET).expect("root may enter it");
+        let outside = open("/proc/thread-self/ns/net");
+        enter(open(&format!("/run/netns/{}", self.names[host])));
+        let result = step();
+        enter(outside);
+        result
+    }
+
     /// Lets a host hear nothing from another one, which still hears it.
     #[track_caller]
     pub(crate) fn deafen(&self, host: usize, to: usize) {
@@ -148,9 +185,7 @@ fn tool(cluster: &Cluster, command: &[&str]) -> Command {
     if let ["kubectl", arguments @ ..] = command {
         return cluster.kubectl_command(arguments);
     }
-    let mut program = super::program(cluster.directory());
-    program.args(command).env("KUBECONFIG", cluster.kubeconfig()).current_dir(cluster.directory());
-    program
+    cluster.coracle_command(command)
 }
 
 /// A command in a namespace.

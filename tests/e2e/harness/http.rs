@@ -29,6 +29,13 @@ impl fmt::Debug for Answer {
 }
 
 impl Answer {
+    /// The answer to a request that must succeed.
+    #[track_caller]
+    pub(crate) fn ok(self) -> Self {
+        assert!((200..300).contains(&self.code), "a request failed: {self:?}");
+        self
+    }
+
     /// The body, as JSON.
     #[track_caller]
     pub(crate) fn json(&self) -> Value {
@@ -101,8 +108,16 @@ pub(crate) async fn ask(
 impl Http {
     /// As the kubeconfig says, with its token or, for some tests, with another or none.
     pub(crate) fn new(kubeconfig: &Path, token: Token<'_>) -> Self {
+        Self::of(connect(kubeconfig, token))
+    }
+
+    pub(super) fn without_retries(kubeconfig: &Path) -> Self {
+        Self::of(connect_without_retries(kubeconfig))
+    }
+
+    fn of(connecting: impl Future<Output = Client>) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
-        let client = runtime.block_on(connect(kubeconfig, token));
+        let client = runtime.block_on(connecting);
         Self { client, runtime }
     }
 

@@ -1,5 +1,6 @@
 //! The tests' requirements on the machine. The first test with a requirement checks it, once.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,7 +12,7 @@ use super::names::unique;
 use super::{MemoryCgroup, address, docker};
 
 const REDIRECTED: &str = "another cluster's rules redirect the connections to containers: stop that cluster, \
-                          or remove its leftovers as docs/network.md says";
+                          or remove its leftovers as docs/reference/network.md says";
 
 /// A test's requirement on the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,6 +101,17 @@ impl Need {
             Self::Busy | Self::Alone => None,
         }
     }
+}
+
+thread_local! {
+    /// The requirements of the test that this thread runs.
+    pub(super) static DECLARED: Cell<Option<&'static [Need]>> = const { Cell::new(None) };
+}
+
+/// An undeclared use would pass in CI, and fail for a newcomer without kubectl.
+pub(super) fn check_kubectl_is_declared() {
+    let is_declared = |needs: &[Need]| needs.contains(&Need::Kubectl) || needs.contains(&Need::CurrentKubectl);
+    assert!(DECLARED.get().is_none_or(is_declared), "the test runs kubectl: add `Kubectl` to its requirements");
 }
 
 /// A message about the unmet requirements; `None` if all are met.

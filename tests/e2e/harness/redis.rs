@@ -84,11 +84,15 @@ impl Redis {
             "spec": {"selector": {"run": "redis"}, "ports": ports}});
         cluster.apply(&service.to_string());
         for (name, url) in [("plain", "redis://:PW@redis"), ("secure", "rediss://default:PW@redis:6380")] {
-            cluster
-                .kubectl(&format!("create secret generic {name} --from-literal=url={}", url.replace("PW", PASSWORD)));
+            cluster.create(&format!("secret/{name}"), json!({"stringData": {"url": url.replace("PW", PASSWORD)}}));
         }
-        cluster.kubectl(&format!("create configmap redis --from-file={}", self.files.path("ca.crt").display()));
-        cluster.kubectl(&format!("run redis --image=relay --port={port}"));
+        let authority = std::fs::read_to_string(self.files.path("ca.crt")).expect("it was written");
+        cluster.create("configmap/redis", json!({"data": {"ca.crt": authority}}));
+        let container = json!({"name": "redis", "image": "relay", "ports": [{"containerPort": port}]});
+        cluster.create(
+            "pod/redis",
+            json!({"metadata": {"labels": {"run": "redis"}}, "spec": {"containers": [container]}}),
+        );
         let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?labelSelector=kubernetes.io/service-name=redis";
         cluster
             .wait("the relay is ready", slices, |list| list["items"][0]["endpoints"][0]["conditions"]["ready"] == true);

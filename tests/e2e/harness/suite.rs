@@ -162,8 +162,13 @@ impl Run {
         let name = test.full_name();
         let began = Instant::now();
         self.running().insert(name.clone(), began);
+        let Test { needs, run, .. } = *test;
+        let run = move || {
+            needs::DECLARED.set(Some(needs));
+            run();
+        };
         // In a thread of its name, which a panic names.
-        let ended = thread::Builder::new().name(name.clone()).spawn(test.run).map(thread::JoinHandle::join);
+        let ended = thread::Builder::new().name(name.clone()).spawn(run).map(thread::JoinHandle::join);
         self.running().remove(&name);
         self.ended.lock().unwrap_or_else(PoisonError::into_inner).push((began.elapsed(), began, name));
         drop(turn);

@@ -62,9 +62,13 @@ impl User {
 
     /// Runs `coracle` with these arguments and this kubeconfig.
     pub(crate) fn coracle(&self, arguments: &[&str]) -> Ran {
+        kubectl::run(self.coracle_command(arguments), None)
+    }
+
+    pub(super) fn coracle_command(&self, arguments: &[&str]) -> Command {
         let mut command = program(self.directory());
         command.args(arguments).env("KUBECONFIG", self.kubeconfig()).current_dir(self.directory());
-        kubectl::run(command, None)
+        command
     }
 
     /// Runs kubectl, in the folder of the test's files.
@@ -81,6 +85,7 @@ impl User {
 
     /// A kubectl that the test itself starts.
     pub(crate) fn kubectl_command(&self, arguments: &[&str]) -> Command {
+        super::needs::check_kubectl_is_declared();
         let mut command = Command::new("kubectl");
         command.args(arguments).current_dir(self.directory());
         command.env("HOME", self.directory()).env("KUBECONFIG", self.kubeconfig()).env("TZ", "UTC");
@@ -103,7 +108,7 @@ impl User {
 
     /// `kubectl apply` of a text.
     #[track_caller]
-    pub(crate) fn apply(&self, manifest: &str) -> String {
+    pub(crate) fn kubectl_apply(&self, manifest: &str) -> String {
         self.run_with(&["apply", "-f", "-"], &[], Some(manifest)).ok()
     }
 

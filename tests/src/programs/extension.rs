@@ -24,7 +24,7 @@ const VERSION: &str = "sea.example.com/v1";
 static IS_DELETED: AtomicBool = AtomicBool::new(false);
 
 pub(crate) async fn serve() -> Result<Infallible, Box<dyn Error>> {
-    #[expect(deprecated, reason = "ring stays the provider: see docs/dependencies.md")]
+    #[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
     let provider = Arc::new(crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(var("FRONT_PROXY_CA")?.as_bytes())?)?;

@@ -79,7 +79,11 @@ fn long_comments_many_aliases_many_documents_and_a_lone_dash_are_taken() {
     assert_eq!(parse(commented.as_bytes()).unwrap(), json!({"containers": [{"name": "b"}]}));
     assert_eq!(parse(format!("- &a x\n{}", "- *a\n".repeat(500)).as_bytes()).unwrap(), json!(vec!["x"; 501]));
     assert_eq!(parse_documents("---\na: [cat, -]\n".repeat(2_000).as_bytes()).unwrap().len(), 2_000);
-    assert_eq!(parse(b"[a:, ?a]").unwrap(), json!([{"a": null}, "?a"]), "docs/apply.md lists this difference");
+    assert_eq!(
+        parse(b"[a:, ?a]").unwrap(),
+        json!([{"a": null}, "?a"]),
+        "docs/reference/apply.md lists this difference"
+    );
     assert_eq!(parse("é: [cat, -, {a: -}]".as_bytes()).unwrap(), json!({"é": ["cat", "-", {"a": "-"}]}));
 }
 

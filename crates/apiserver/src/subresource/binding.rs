@@ -40,6 +40,7 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     spec.set("nodeName", &Value::from(node.as_str()));
     copy_metadata(&binding, &mut metadata)?;
     let mut status = pod.value("status");
+    status.as_object_mut().and_then(|status| status.remove("nominatedNodeName"));
     set_scheduled(&mut status, &metadata.value("generation"), &context.now.wall.rfc3339());
     let (metadata, spec) = (metadata.into_text(), spec.into_text());
     pod.set_text("metadata", metadata);
@@ -47,6 +48,7 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     pod.set("status", &status);
     let mut attributes = old.attributes().clone();
     attributes.insert("spec.nodeName".into(), node);
+    attributes.entry("status.nominatedNodeName".into()).and_modify(String::clear);
     let transaction = put_body(old.key(), pod.into_text().into(), attributes)?;
     Ok(Step::Propose(Proposal::of_change(old, transaction, Finish::Answer(answer))))
 }

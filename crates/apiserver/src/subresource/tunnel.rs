@@ -11,6 +11,9 @@ use crate::verb::create::value_of;
 use crate::verb::get::existing;
 use crate::{admission, error};
 
+/// Many clients name this port without a look at the Node.
+const KUBELET_PORT: &str = "10250";
+
 /// `pods/portforward`.
 pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {
     let options = admission::connect(context)?;
@@ -24,9 +27,6 @@ pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {
 /// `pods/proxy` and `services/proxy`; the name may be `[scheme:]name[:port]`.
 pub(super) fn proxy(context: &mut Context<'_>) -> Result<Step, Status> {
     let resource = context.resource.group_resource.resource.to_string();
-    if !matches!(resource.as_str(), "pods" | "services") {
-        return Err(error::not_here(&format!("the proxy subresource of {resource}")));
-    }
     if text(&admission::connect(context)?, "path") != context.path.rest {
         return Err(error::not_here("a mutation of the path of a proxied request"));
     }
@@ -46,6 +46,16 @@ pub(super) fn proxy(context: &mut Context<'_>) -> Result<Step, Status> {
         }
     }
     let path = if context.path.rest.is_empty() { "/".into() } else { context.path.rest.clone() };
+    if resource == "nodes" {
+        if context.request.method != coracle_api::Method::Get {
+            return Err(Status::method_not_allowed());
+        }
+        let own = value_of(context, object)["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].to_string();
+        if port.is_some_and(|port| port != own && port != KUBELET_PORT) {
+            return Err(error::not_here("the proxy to another port of a node"));
+        }
+        return Ok(Step::Tunnel(TunnelSpec::NodeMetrics { node: name.to_owned(), path }));
+    }
     Ok(Step::Tunnel(TunnelSpec::Proxy {
         namespace: context.path.namespace.clone(),
         resource,

@@ -452,3 +452,34 @@ fn the_scale_of_a_custom_object_takes_no_strategic_merge_patch() {
     let patch = request(Method::Patch, &format!("{FOO}/scale")).content_type("application/strategic-merge-patch+json");
     assert_eq!(server.response(patch.json(yaml("{spec: {replicas: 3}}"))).status, 415);
 }
+
+/// kube-apiserver 1.34.3 answers so, and the sources of 1.36 agree.
+#[test]
+fn a_whole_number_is_checked_against_the_whole_part_of_a_bound() {
+    let mut server = Server::defining(&[version(
+        "properties: {half: {type: number, multipleOf: 0.5}, low: {type: number, maximum: 1.5, exclusiveMaximum: true}, whole: {type: integer, maximum: 1.5}}",
+    )]);
+    assert_eq!(server.try_foo("{half: 1.5, low: 1.25}"), ACCEPTED);
+    assert!(server.try_foo("{half: 1}")[0].ends_with("must be positive: 0"));
+    assert!(server.try_foo("{low: 1}")[0].ends_with("should be less than 1"));
+    assert!(server.try_foo("{whole: 1}")[0].contains("boundary value must be of type integer"));
+}
+
+#[test]
+fn an_apply_drops_a_null_without_a_type_and_a_merge_patch_those_in_its_lists() {
+    let mut server = Server::defining(&[version("properties: {x: {x-kubernetes-preserve-unknown-fields: true}}")]);
+    assert_eq!(server.apply_foo("m", "{x: null}").value()["spec"], json!({}));
+    assert_eq!(server.change_foo("{x: [{a: null, b: 1}, null]}"), ACCEPTED);
+    assert_eq!(server.get(FOO)["spec"]["x"], json!([{"b": 1}, null]));
+}
+
+#[test]
+fn a_rule_takes_no_leap_second_for_a_time() {
+    let rule = "x-kubernetes-validations: [{rule: '!format.datetime().validate(self).hasValue()'}]";
+    let mut server =
+        Server::defining(&[version(&format!("properties: {{x: {{type: string, maxLength: 30, {rule}}}}}"))]);
+    assert_eq!(
+        ["59", "60"].map(|second| server.try_foo(&format!("{{x: '2016-12-31T23:59:{second}Z'}}")).len()),
+        [0, 1]
+    );
+}

@@ -93,7 +93,8 @@ pub(crate) fn timestamp(text: &str) -> Option<Val<'static>> {
     let (whole, rest) = text.split_at_checked(19)?;
     let zone = rest.strip_prefix('.').map_or(rest, |digits| digits.trim_start_matches(|c: char| c.is_ascii_digit()));
     let offset = match zone {
-        _ if !has_layout(whole, "0000-00-00T00:00:00") => return None,
+        // jiff reads a leap second, and Go does not.
+        _ if !has_layout(whole, "0000-00-00T00:00:00") || whole.ends_with("60") => return None,
         "Z" => SignedDuration::ZERO,
         _ => offset(zone).filter(|_| has_layout(zone, "+00:00") || has_layout(zone, "-00:00"))?,
     };

@@ -27,7 +27,7 @@ pub(crate) struct Status {
 
 #[derive(Debug, Args)]
 pub(crate) struct Why {
-    /// KIND/NAME or KIND NAME, with the kinds as kubectl names them; a name alone is a pod
+    /// KIND/NAME or KIND NAME, with the kinds as kubectl names them; a name alone may be of any kind
     #[arg(value_name = "OBJECT", required = true, num_args = 1..=2)]
     pub(crate) object: Vec<String>,
     /// The namespace
@@ -92,7 +92,7 @@ pub(crate) struct Run {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {
-    /// Write a systemd unit, enable it and start it: for the system as root, otherwise for this user
+    /// Install and start a service under systemd, launchd or Windows' login: for the system as root, otherwise for this user
     Install {
         /// Print the unit and change nothing
         #[arg(long)]
@@ -105,6 +105,10 @@ pub(crate) enum Service {
     Uninstall,
     /// Show whether the service runs, and with which options
     Status,
+    /// Run the installed member, and restart it after a failure
+    #[cfg(windows)]
+    #[command(hide = true)]
+    Supervise,
 }
 
 /// Whether a member runs without a terminal.
@@ -113,7 +117,7 @@ pub(crate) struct Background {
     /// Run in the background, and return when the cluster is up
     #[arg(short, long)]
     pub(crate) detach: bool,
-    /// This process is the one in the background: `--detach` or systemd started it
+    /// This process is the one in the background: `--detach` or a service manager started it
     #[arg(long, hide = true)]
     pub(crate) unattended: bool,
 }

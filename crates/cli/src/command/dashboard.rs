@@ -82,8 +82,18 @@ async fn connect(which: &Which) -> Result<Connection> {
 fn open(link: &str) -> bool {
     let program = match std::env::consts::OS {
         "macos" => "open",
+        "windows" => "rundll32",
         _ if ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some()) => "xdg-open",
         _ => return false,
     };
-    Command::new(program).arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
+    // `cmd /c start` would take the `&` of a link for the start of a command.
+    let handler = cfg!(windows).then_some("url.dll,FileProtocolHandler");
+    Command::new(program)
+        .args(handler)
+        .arg(link)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .is_ok()
 }

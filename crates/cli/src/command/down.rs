@@ -9,11 +9,10 @@ use anyhow::{Context as _, Result, bail};
 use http::Method;
 
 use super::claims;
-use crate::args::{Docker, Down};
-use crate::command::up::docker_socket;
+use crate::args::Down;
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry};
-use crate::terminal::{ask, note, say};
+use crate::terminal::{ask, say};
 use crate::{full_disk, server_file};
 use resolve::Target;
 pub(super) use resolve::command;
@@ -54,7 +53,7 @@ pub(crate) async fn run(down: Down) -> Result<()> {
 }
 
 /// Stops a process, and waits for its cleanup where its data directory shows that.
-async fn stop(entry: &Entry, data_dir: Option<&Path>) -> Result<()> {
+pub(super) async fn stop(entry: &Entry, data_dir: Option<&Path>) -> Result<()> {
     let connection = Connection::to(entry)?;
     if let Some(directory) = data_dir.filter(|directory| server_file::read(directory).is_some()) {
         // A silent member may be stopping, or only slow.
@@ -83,7 +82,9 @@ async fn until_gone(connection: &Connection) -> Result<()> {
 
 /// Deletes a data directory and its keys, and nothing that is not one.
 async fn delete(directory: &Path) -> Result<()> {
-    let (mut left, mut asked) = (50, false);
+    let mut left = 50;
+    #[cfg(target_os = "linux")]
+    let mut asked = false;
     // The process that held it may still be writing its last bytes.
     while let Err(error) = coracle::delete_data(directory) {
         left -= 1;
@@ -91,13 +92,14 @@ async fn delete(directory: &Path) -> Result<()> {
             return Err(error.into());
         }
         // A killed cluster has left its containers' files, which belong to other users.
+        #[cfg(target_os = "linux")]
         if !asked
-            && let Some(socket) = docker_socket(&Docker::Auto)
+            && let Some(socket) = super::up::docker_socket(&crate::args::Docker::Auto)
             && ["docker", "volumes"].iter().any(|folder| directory.join(folder).exists())
         {
             asked = true;
             if let Err(error) = coracle::program::delete_container_files(directory, &socket).await {
-                note(&error.to_string());
+                crate::terminal::note(&error.to_string());
             }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -1,4 +1,4 @@
-//! `coracle image`: the images that the node has.
+//! `coracle image`: the images that the nodes have.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use http::Method;
 
 use crate::args::{ImageCommand, Which};
 use crate::connection::{self, Connection, encode};
-use crate::terminal::say;
+use crate::terminal::{note, say};
 
 const PATH: &str = "/coracle/v1/images";
 
@@ -69,6 +69,9 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
         anyhow::bail!("cannot import {}: {message}", file.display());
     }
     imported(&serde_json::from_slice(&body).context("the server's answer is not an image record")?);
+    if let Some(warning) = serde_json::from_slice::<serde_json::Value>(&body)?["warning"].as_str() {
+        note(&format!("warning: {warning}"));
+    }
     // Docker's images have no details, and the user may lack the right to read them.
     let details =
         connection.get(&path).await.ok().and_then(|answer| serde_json::from_value::<ImageDetails>(answer).ok());
@@ -84,7 +87,7 @@ pub(super) async fn stored(connection: &Connection) -> Result<Vec<ImageRecord>> 
         .context("the server's answer is not a list of images")
 }
 
-/// Removes an image and its compiled code from a running member.
+/// Removes an image and its compiled code from all nodes.
 pub(super) async fn remove(connection: &Connection, name: &str) -> Result<()> {
     let path = format!("{PATH}?name={}", encode(name));
     connection.json(Method::DELETE, &path, "application/json", &serde_json::Value::Null).await.map(drop)
@@ -160,11 +163,20 @@ fn inspected(found: &ImageDetails) {
 
 fn list(images: &[ImageRecord]) {
     let width = images.iter().map(|image| image.name.len()).max().unwrap_or(0).max(4);
-    say(&format!("{:width$}   {:7}   {:19}   {:>10}   CREATED", "NAME", "RUNTIME", "DIGEST", "SIZE"));
+    let nodes = |image: &ImageRecord| if image.nodes.is_empty() { "-".to_owned() } else { image.nodes.join(",") };
+    let room = images.iter().map(|image| nodes(image).len()).max().unwrap_or(0).max(5);
+    say(&format!(
+        "{:width$}   {:7}   {:19}   {:>10}   {:room$}   CREATED",
+        "NAME", "RUNTIME", "DIGEST", "SIZE", "NODES"
+    ));
     for image in images {
         let digest = image.digest.get(..19).unwrap_or(&image.digest);
         let (name, runtime, size) = (&image.name, &image.runtime, image.size);
-        say(&format!("{name:width$}   {runtime:7}   {digest:19}   {size:>10}   {}", created(image)));
+        say(&format!(
+            "{name:width$}   {runtime:7}   {digest:19}   {size:>10}   {:room$}   {}",
+            nodes(image),
+            created(image)
+        ));
     }
 }
 

@@ -1,13 +1,27 @@
-//! `coracle keys`: the key that a cluster's data is encrypted with.
+//! `coracle keys`: the keys that a cluster signs with, and the key that its data is encrypted with.
 
-use anyhow::Result;
+use std::io::IsTerminal as _;
+use std::time::Duration;
 
-use crate::args::KeysCommand;
-use crate::connection;
-use crate::terminal::say;
+use anyhow::{Context as _, Result, bail};
+use http::Method;
+use serde_json::Value;
 
-pub(crate) fn run(command: KeysCommand) -> Result<()> {
+use super::members::{self, text};
+use crate::args::{KeysCommand, Which};
+use crate::connection::{self, Connection};
+use crate::kubeconfig::{self, Context, Entry};
+use crate::terminal::{self, note, say};
+
+/// The number and interval of the checks whether the members and this machine's contexts have the new keys.
+const LOOKS: u32 = 50;
+const INTERVAL: Duration = Duration::from_millis(100);
+/// The remedy for a kubeconfig that no member rewrites.
+const COPY: &str = "`coracle kubeconfig --print` on a member prints a new one";
+
+pub(crate) async fn run(command: KeysCommand) -> Result<()> {
     match command {
+        KeysCommand::Replace { yes, which } => replace(&which, yes).await,
         KeysCommand::Rotate { data_dir } => {
             let directory = data_dir.map_or_else(connection::default_data_dir, Ok)?;
             coracle::rotate_keys(&directory)?;
@@ -15,4 +29,73 @@ pub(crate) fn run(command: KeysCommand) -> Result<()> {
             Ok(())
         }
     }
+}
+
+async fn replace(which: &Which, yes: bool) -> Result<()> {
+    let old = connection::entry(which).await?;
+    let connection = Connection::to(&old)?;
+    if !yes && std::io::stdin().is_terminal() && !terminal::ask("End every token and every user's certificate?") {
+        bail!("nothing was done");
+    }
+    let (_, answer) =
+        connection.json(Method::POST, "/coracle/v1/keys/replace", "application/json", &Value::Null).await?;
+    let field = |name: &str| answer[name].as_str().map(str::to_owned).context("the answer has no credentials");
+    let new = Entry {
+        server: connection.server().to_owned(),
+        ca_certificate: field("caCertificate")?,
+        token: field("token")?,
+        servers: Vec::new(),
+    };
+    say("The authorities, the key of ServiceAccounts and all tokens are replaced.");
+    if let Err(error) = update_contexts(which, &old, &new).await {
+        note(&format!("The kubeconfig has the old token ({error:#}); {COPY}."));
+    }
+    // A thief can let a machine join until the replacement, so only a later list is complete.
+    let members = until_saved(&Connection::to(&new)?).await?;
+    let names: Vec<String> = members.iter().map(|member| text(&member["name"])).collect();
+    if names.len() > 1 {
+        say(&format!("The new keys go to these members: {}.", names.join(", ")));
+        say("If one of them is lost or unknown, remove it and run this command again.");
+    }
+    for (name, _) in names.iter().zip(&members).filter(|(_, member)| member["hasKeys"] != true) {
+        say(&format!("{name} gets the new keys when it next reaches the cluster. Until then it accepts the old ones."));
+    }
+    say(&format!("Each member rewrites its own kubeconfig. For a copy elsewhere, {COPY}."));
+    say("Run `coracle user add` again for each user, and save a new backup: an earlier one restores the old keys.");
+    Ok(())
+}
+
+/// Gives the contexts with the old credentials the new ones. A running member writes a token of its own into its context.
+async fn update_contexts(which: &Which, old: &Entry, new: &Entry) -> Result<()> {
+    let path = kubeconfig::path(which.kubeconfig.as_deref())?;
+    let stale = || -> Result<Vec<Context>> {
+        let is_old =
+            |context: &Context| context.entry.ca_certificate == old.ca_certificate && context.entry.token == old.token;
+        Ok(kubeconfig::contexts(&path)?.into_iter().filter(is_old).collect())
+    };
+    for _ in 0..LOOKS {
+        if stale()?.iter().all(|context| context.running_here().is_none()) {
+            break;
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+    for Context { name, entry, .. } in stale()? {
+        let entry = Entry { ca_certificate: new.ca_certificate.clone(), token: new.token.clone(), ..entry };
+        kubeconfig::update(&path, &name, &entry)?;
+    }
+    Ok(())
+}
+
+/// Waits until the running members have saved the keys. Returns all full members.
+async fn until_saved(connection: &Connection) -> Result<Vec<Value>> {
+    let mut all = Vec::new();
+    for _ in 0..LOOKS {
+        all = members::read(connection).await?;
+        all.retain(members::is_full);
+        if all.iter().all(|member| member["hasKeys"] == true || member["status"].is_null()) {
+            break;
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+    Ok(all)
 }

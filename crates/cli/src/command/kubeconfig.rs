@@ -41,6 +41,9 @@ fn find(members: &[Value], asked: &str) -> Result<String> {
     let Some(member) = members.iter().find(named) else {
         bail!("no member is called {asked:?}; `coracle members` shows them")
     };
+    if !super::members::is_full(member) {
+        bail!("{asked} is a worker, which serves no API");
+    }
     let chosen = addresses(member).find(|other| *other == address || host(other) == Some(address));
     match chosen.or_else(|| addresses(member).next()) {
         Some(address) => Ok(format!("https://{address}")),

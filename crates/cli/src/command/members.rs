@@ -14,6 +14,9 @@ use crate::kubeconfig;
 use crate::terminal::{self, note, say, table};
 
 const PATH: &str = "/coracle/v1/members";
+/// All Secrets but the join tokens, which `keys replace` ends; and how many of them a removal lists.
+const SECRETS: &str = "/api/v1/secrets?fieldSelector=type%21%3Dbootstrap.kubernetes.io/token";
+const SECRETS_SHOWN: usize = 40;
 /// The number and interval of the checks whether the other member leads.
 const LOOKS: u32 = 50;
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -57,7 +60,8 @@ async fn switch_hint(stopped: u64, which: &Which) -> Option<String> {
     if !is_listed && Connection::to_one(&entry).ok()?.is_alive().await {
         return None;
     }
-    let other = members.iter().find(|member| member["id"] != stopped && !member["status"].is_null())?;
+    let other =
+        members.iter().find(|member| member["id"] != stopped && is_full(member) && !member["status"].is_null())?;
     Some(format!(
         "kubectl's context {context:?} uses {}, which is down. `coracle kubeconfig --server {}` switches to a member that runs.",
         entry.server, other["id"]
@@ -101,7 +105,8 @@ async fn list(which: &Which) -> Result<()> {
 fn upgrade(members: &[Value], cluster: Option<u64>) -> Option<String> {
     let newest = members.iter().filter_map(|member| member["featureLevel"].as_u64()).max()?;
     let is_older = |member: &&Value| member["featureLevel"].as_u64().is_none_or(|level| level < newest);
-    let older: Vec<String> = members.iter().filter(is_older).map(|member| text(&member["name"])).collect();
+    let older: Vec<String> =
+        members.iter().filter(|member| is_full(member)).filter(is_older).map(|member| text(&member["name"])).collect();
     (cluster < Some(newest)).then(|| {
         if older.is_empty() {
             return format!("All members understand feature level {newest}, which the cluster is about to use.");
@@ -111,9 +116,14 @@ fn upgrade(members: &[Value], cluster: Option<u64>) -> Option<String> {
     })
 }
 
-/// The servers of all members.
+/// Whether a member has the keys and serves the API.
+pub(super) fn is_full(member: &Value) -> bool {
+    member["wants"] != "Worker"
+}
+
+/// The servers of all full members.
 pub(super) fn servers(members: &[Value]) -> Vec<String> {
-    let first = members.iter().filter_map(|member| member["addresses"][0].as_str());
+    let first = members.iter().filter(|member| is_full(member)).filter_map(|member| member["addresses"][0].as_str());
     first.map(|address| format!("https://{address}")).collect()
 }
 
@@ -203,21 +213,50 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     {
         bail!("nothing was done");
     }
-    ask(&connection, "remove", id).await?;
+    // The removal may revoke this command's own token.
+    let secrets = claims::items(&connection, SECRETS, "Secrets").await;
+    let removal = ask(&connection, "remove", id).await?;
+    let is_done = if removal["revokesClient"] == true {
+        note("This command used the member's own token, which is revoked now.");
+        true
+    } else {
+        has_left(&connection, id).await?
+    };
+    if is_done {
+        say(&format!("Member {id} is removed."));
+    } else {
+        say(&format!("Member {id} will be removed as soon as a majority of the voters runs."));
+    }
+    if removal["hasKeys"] == true {
+        note(
+            "The machine's disk has the cluster's keys. If it is lost or not yours any more, run on a member: coracle keys replace",
+        );
+        let mut names: Vec<String> = secrets.iter().filter_map(|secret| claims::name(&secret["metadata"])).collect();
+        let more = names.split_off(names.len().min(SECRETS_SHOWN)).len();
+        if more > 0 {
+            names.push(format!("and {more} more: kubectl get secrets --all-namespaces"));
+        }
+        claims::warn("It also has a copy of these Secrets. Change their values afterwards:", &names);
+    }
+    let used: Vec<String> = removal["secrets"].as_array().into_iter().flatten().map(text).collect();
+    claims::warn("The worker's pods used these Secrets. If the machine is lost, change their values:", &used);
+    Ok(())
+}
+
+/// Waits until the Raft group lacks a member; false if that takes too long.
+async fn has_left(connection: &Connection, id: u64) -> Result<bool> {
     for _ in 0..LOOKS {
-        let members = read(&connection).await?;
+        let members = read(connection).await?;
         let group = members.iter().map(|member| &member["status"]["membership"]).find(|group| group.is_object());
         let lists = ["voters", "learners", "outgoing"].map(|list| group.map(|group| group[list].clone()));
         let holds =
             |list: &Option<Value>| list.iter().filter_map(Value::as_array).flatten().any(|member| *member == id);
         if group.is_some() && !lists.iter().any(holds) {
-            say(&format!("Member {id} is removed."));
-            return Ok(());
+            return Ok(true);
         }
         tokio::time::sleep(INTERVAL).await;
     }
-    say(&format!("Member {id} will be removed as soon as a majority of the voters runs."));
-    Ok(())
+    Ok(false)
 }
 
 async fn promote(id: u64, which: &Which) -> Result<()> {
@@ -257,9 +296,9 @@ async fn change(what: &str, id: u64, which: &Which, why: &str, is_done: impl Fn(
     bail!("{why}")
 }
 
-async fn ask(connection: &Connection, what: &str, id: u64) -> Result<()> {
+async fn ask(connection: &Connection, what: &str, id: u64) -> Result<Value> {
     let path = format!("{PATH}/{what}?id={id}");
-    connection.json(Method::POST, &path, "application/json", &Value::Null).await.map(drop)
+    connection.json(Method::POST, &path, "application/json", &Value::Null).await.map(|(_, answer)| answer)
 }
 
 #[cfg(test)]

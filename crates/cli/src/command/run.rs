@@ -12,7 +12,7 @@ use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{image, members, status, up, why};
+use super::{image, status, up, why};
 use crate::args::{Run, Which};
 use crate::background;
 use crate::connection::{self, Connection};
@@ -23,7 +23,7 @@ use crate::terminal::{data, note, say};
 /// The label that marks the objects of this command. It replaces no others.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const MANAGER: &str = "coracle-run";
-/// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image and its compiled code on every member.
+/// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image and its compiled code.
 const REVISIONS_KEPT: u32 = 2;
 /// The lists of the objects that may name an image.
 const WORKLOADS: [&str; 9] = [
@@ -63,7 +63,7 @@ pub(crate) async fn run(run: Run) -> Result<()> {
     if let Some(output) = run.output {
         data(output, &objects);
         if let Some(file) = file {
-            note(&format!("Each node needs the image first: coracle image import {image} {}", file.display()));
+            note(&format!("The cluster needs the image first: coracle image import {image} {}", file.display()));
         }
         return Ok(());
     }
@@ -73,14 +73,14 @@ pub(crate) async fn run(run: Run) -> Result<()> {
         check_is_ours(&connection, object, &run.namespace, &name).await?;
     }
     if let Some(file) = file {
-        import_everywhere(&connection, &entry, &image, file).await?;
+        image::import(&connection, &image, file).await?;
     }
     up::apply(&connection, &coracle::Manifest::from_objects(objects)?).await?;
     let kinds = if run.no_service { "deployment" } else { "deployment,service" };
     let removal = format!("kubectl delete {kinds} {name}{}", status::scope(Some(&run.namespace)));
     let is_ready = becomes_ready(&connection, &run.namespace, &name).await?;
     if file.is_some()
-        && let Err(error) = remove_unused_images(&connection, &entry, &name).await
+        && let Err(error) = remove_unused_images(&connection, &name).await
     {
         note(&format!("Earlier images of {name} stay until you run this command again: {error}"));
     }
@@ -170,49 +170,19 @@ async fn check_is_ours(connection: &Connection, object: &Value, namespace: &str,
     Ok(())
 }
 
-/// Each machine has a store of images of its own, and the scheduler may choose any of them.
-async fn import_everywhere(connection: &Connection, entry: &Entry, image: &str, file: &Path) -> Result<()> {
-    let servers = members::servers(&members::read(connection).await?);
-    if servers.len() < 2 {
-        return image::import(connection, image, file).await;
-    }
-    let mut failures = Vec::new();
-    for server in &servers {
-        let member = Connection::to_one(&Entry { server: server.clone(), ..entry.clone() })?;
-        failures.extend(image::import(&member, image, file).await.err().map(|error| (server, error)));
-    }
-    if failures.len() == servers.len() {
-        return Err(failures.swap_remove(0).1);
-    }
-    for (server, error) in failures {
-        note(&format!("The member at {server} lacks the image until you run this command again: {error}"));
-    }
-    Ok(())
-}
-
 /// Removes the program's earlier images that no workload names. A node never removes an imported image by itself.
-async fn remove_unused_images(connection: &Connection, entry: &Entry, name: &str) -> Result<()> {
-    let servers = members::servers(&members::read(connection).await?);
-    let remote = servers.iter().map(|server| Connection::to_one(&Entry { server: server.clone(), ..entry.clone() }));
-    let remote = remote.collect::<Result<Vec<_>>>()?;
-    let mut unused = Vec::new();
-    for member in if remote.len() < 2 { std::slice::from_ref(connection) } else { &remote } {
-        // The import has reported a member that does not answer.
-        let images = image::stored(member).await.unwrap_or_default().into_iter().map(|image| image.name);
-        unused.extend(images.filter(|image| image.starts_with(&before_tag(name))).map(|image| (member, image)));
-    }
+async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()> {
+    let images = image::stored(connection).await?.into_iter().map(|image| image.name);
+    let mut unused: Vec<String> = images.filter(|image| image.starts_with(&before_tag(name))).collect();
     for path in WORKLOADS {
         if unused.is_empty() {
             break;
         }
         let objects = connection.get(path).await?.to_string();
-        unused.retain(|(_, image)| !objects.contains(image));
+        unused.retain(|image| !objects.contains(image));
     }
-    for (member, image) in unused {
-        // The members of one process share their removals, so the image may be gone.
-        if image::stored(member).await?.iter().any(|stored| stored.name == image) {
-            image::remove(member, &image).await?;
-        }
+    for image in unused {
+        image::remove(connection, &image).await?;
     }
     Ok(())
 }

@@ -1,11 +1,19 @@
-//! `coracle service`: a systemd unit that starts this machine's member at boot.
+//! `coracle service`: starts this machine's member with the machine.
+//!
+//! Each system has a `Manager` with the same methods. It writes and parses the unit's text, and starts and removes the service.
+//! Its `process` is the member's id, and its `state` begins with "running" while the member runs.
 
+#[cfg(target_os = "macos")]
+mod launchd;
+#[cfg(target_os = "linux")]
+mod systemd;
 mod unit;
+#[cfg(windows)]
+mod windows;
 
 use std::fs;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -13,20 +21,18 @@ use coracle_disk::NewFile;
 
 use crate::args::Service;
 use crate::connection::{self, Connection};
-use crate::terminal::{note, say};
+use crate::terminal::say;
+#[cfg(target_os = "macos")]
+use launchd::Manager;
+#[cfg(target_os = "linux")]
+use systemd::Manager;
 use unit::Unit;
+#[cfg(windows)]
+use windows::Manager;
 
-const NAME: &str = "coracle.service";
 /// How often, and how far apart, a new service is looked at.
 const LOOKS: u32 = 240;
 const INTERVAL: Duration = Duration::from_millis(250);
-
-/// The systemd of the system, for root, or that of the user.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Manager {
-    System,
-    User,
-}
 
 pub(crate) async fn run(service: Service) -> Result<()> {
     let manager = Manager::own();
@@ -42,22 +48,25 @@ pub(crate) async fn run(service: Service) -> Result<()> {
         Service::Install { print: true, options } => say(Unit::new(manager, &options, &installed)?.text.trim_end()),
         Service::Install { options, .. } => install(manager, &path, &Unit::new(manager, &options, &installed)?).await?,
         Service::Uninstall if path.exists() => {
-            manager.ask(&["disable", "--now", NAME])?;
-            fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-            manager.ask(&["daemon-reload"])?;
+            manager.uninstall()?;
             say("The service is stopped and removed. The cluster's data stays.");
         }
+        #[cfg(unix)]
         Service::Uninstall if Manager::System.path()?.exists() => {
             bail!("the service belongs to the system; run the command with sudo")
         }
         Service::Uninstall => say("No service is installed."),
-        Service::Status => status(if path.exists() { manager } else { Manager::System })?,
+        #[cfg(unix)]
+        Service::Status if !path.exists() => status(Manager::System)?,
+        Service::Status => status(manager)?,
+        #[cfg(windows)]
+        Service::Supervise => manager.supervise().await?,
     }
     Ok(())
 }
 
 async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
-    let own = manager.property("MainPID").context("systemd cannot be used (`coracle up -d` needs none)")?;
+    let own = manager.process()?;
     if answering(&unit.data_dir).await.is_some_and(|process| process != own) {
         bail!(
             "the cluster runs outside the service; stop it first: coracle down --data-dir {}",
@@ -65,30 +74,24 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
         );
     }
     write_unit(path, &unit.text).with_context(|| format!("cannot write {}", path.display()))?;
-    manager.ask(&["daemon-reload"])?;
-    manager.ask(&["enable", NAME])?;
-    // Without lingering a user's services run only during a login.
-    if manager == Manager::User && output("loginctl", &["--no-ask-password", "enable-linger"]).is_err() {
-        note("The service runs only while you are logged in. To start it at boot: sudo loginctl enable-linger $USER");
-    }
     #[cfg(unix)]
     if manager == Manager::System && std::os::unix::fs::MetadataExt::uid(&fs::metadata(std::env::current_exe()?)?) != 0
     {
-        note(
+        crate::terminal::note(
             "Root runs a program that another user can replace. Copy it to /usr/local/bin and install the service from there.",
         );
     }
-    manager.ask(&["restart", NAME])?;
+    manager.restart(&unit.data_dir)?;
     for _ in 0..LOOKS {
         if answering(&unit.data_dir).await.is_some() {
             return status(manager);
         }
-        if manager.property("SubState")? != "running" {
+        if !manager.state()?.starts_with("running") {
             break;
         }
         tokio::time::sleep(INTERVAL).await;
     }
-    bail!("the service is installed, but the cluster does not answer; `{}` says why", manager.journal())
+    bail!("the service is installed, but the cluster does not answer; `{}` says why", manager.log(&unit.data_dir))
 }
 
 /// Writes a unit durably. Every user may read it, as `systemctl cat` and `service status` expect.
@@ -111,50 +114,40 @@ fn status(manager: Manager) -> Result<()> {
     let Ok(text) = fs::read_to_string(&path) else {
         bail!("no service is installed; `coracle service install` installs one")
     };
-    let state = manager.property("SubState")?;
-    say(&format!("State:    {state}, {}", manager.property("UnitFileState")?));
+    let launch = Manager::parse(&text).with_context(|| format!("{} is damaged", path.display()))?;
+    let state = manager.state()?;
+    say(&format!("State:    {state}"));
     say(&format!("Unit:     {}", path.display()));
-    say(&format!("Command:  {}", unit::command_of(&text).unwrap_or_default()));
-    say(&format!("Log:      {}", manager.journal()));
-    if state != "running" {
+    say(&format!("Command:  {}", launch.program_arguments.join(" ")));
+    say(&format!("Log:      {}", manager.log(&launch.data_dir())));
+    if !state.starts_with("running") {
         bail!("the service does not run; `coracle service install` starts it with the same options");
     }
     Ok(())
 }
 
-impl Manager {
-    fn own() -> Self {
-        #[cfg(unix)]
-        if rustix::process::geteuid().is_root() {
-            return Self::System;
-        }
-        Self::User
-    }
-
-    fn path(self) -> Result<PathBuf> {
-        Ok(match self {
-            Self::System => Path::new("/etc/systemd/system").join(NAME),
-            Self::User => {
-                dirs::config_dir().context("this user has no configuration directory")?.join("systemd/user").join(NAME)
-            }
-        })
-    }
-
-    fn journal(self) -> &'static str {
-        if self == Self::User { "journalctl --user -u coracle" } else { "journalctl -u coracle" }
-    }
-
-    fn ask(self, arguments: &[&str]) -> Result<String> {
-        output("systemctl", &[&[if self == Self::User { "--user" } else { "--system" }], arguments].concat())
-    }
-
-    fn property(self, name: &str) -> Result<String> {
-        self.ask(&["show", "--value", "--property", name, NAME])
-    }
+fn remove_unit(path: &Path) -> Result<()> {
+    fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))
 }
 
+/// Waits for a step of the manager. `systemctl` waits by itself.
+#[cfg(not(target_os = "linux"))]
+fn until(step: &str, is_done: impl Fn() -> Result<bool>) -> Result<()> {
+    for _ in 0..2 * LOOKS {
+        if is_done()? {
+            return Ok(());
+        }
+        std::thread::sleep(INTERVAL);
+    }
+    bail!("the service does not {step}; `coracle service status` names its log")
+}
+
+#[cfg(unix)]
 fn output(program: &str, arguments: &[&str]) -> Result<String> {
-    let output = Command::new(program).args(arguments).output().with_context(|| format!("cannot run {program}"))?;
+    let output = std::process::Command::new(program)
+        .args(arguments)
+        .output()
+        .with_context(|| format!("cannot run {program}"))?;
     if !output.status.success() {
         bail!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
     }

@@ -15,19 +15,21 @@ use crate::terminal::say;
 
 pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
     match command {
-        SnapshotCommand::Save { file, passphrase_file, which } => save(&file, passphrase_file.as_deref(), &which).await,
+        SnapshotCommand::Save { file, passphrase_file, state_only, which } => {
+            save(&file, passphrase_file.as_deref(), state_only, &which).await
+        }
         SnapshotCommand::Inspect { file, key } => inspect(&file, &key),
         SnapshotCommand::Restore { file, data_dir, key } => restore(&file, &data_dir, &key),
     }
 }
 
-async fn save(file: &Path, passphrase_file: Option<&Path>, which: &Which) -> Result<()> {
+async fn save(file: &Path, passphrase_file: Option<&Path>, state_only: bool, which: &Which) -> Result<()> {
     if file.exists() {
         bail!("{} already exists", file.display());
     }
     let passphrase = passphrase_file.map(passphrase).transpose()?;
     let connection = connection::connect(which).await?;
-    let asked = passphrase.as_ref().map_or_else(|| json!({}), |passphrase| json!({ "passphrase": passphrase }));
+    let asked = json!({ "passphrase": passphrase, "stateOnly": state_only });
     let what = || format!("cannot write {}", file.display());
     let mut new = NewFile::begin(file).with_context(what)?;
     connection.download("/coracle/v1/snapshot", &asked, |piece| new.file().write_all(piece).with_context(what)).await?;
@@ -44,7 +46,8 @@ async fn save(file: &Path, passphrase_file: Option<&Path>, which: &Which) -> Res
                 ),
                 None => "It is encrypted with the passphrase: without it nobody can restore the backup.".into(),
             });
-            Ok(())
+            say_files(&summary);
+            check_is_complete(&summary, "the backup is saved, but it lacks")
         }
         // The keys are on another machine.
         Err(error) if error.kind() == ErrorKind::Invalid => {
@@ -79,20 +82,44 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
     for (resource, count) in &summary.objects {
         say(&format!("  {resource:<52}{count}"));
     }
+    say_files(&summary);
+    for missing in &summary.missing {
+        say(&format!("It lacks the {missing}"));
+    }
     say("All checksums are valid.");
     Ok(())
 }
 
 fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
-    let BackupSummary { revision, saved_at, .. } =
-        coracle::restore_backup(file, &opened_by(key)?, data_dir, connection::key_dir().as_deref())?;
+    let summary = coracle::restore_backup(file, &opened_by(key)?, data_dir, connection::key_dir().as_deref())?;
+    let BackupSummary { revision, saved_at, .. } = &summary;
     say(&format!("{} holds the cluster as it was at {saved_at}, revision {revision}.", data_dir.display()));
+    say_files(&summary);
     say("Do not restart the old members: they would form a second cluster with the same keys.");
     say(&format!("Start it: coracle up --data-dir {}", data_dir.display()));
+    check_is_complete(&summary, "the cluster is restored, but it lacks")
+}
+
+fn say_files(summary: &BackupSummary) {
+    if !summary.files.is_empty() {
+        say("Images and volumes:");
+    }
+    for part in &summary.files {
+        let changed = summary.changed.contains(part);
+        say(&format!(
+            "  {part}{}",
+            if changed { " (its files changed while they were read, so they may not fit together)" } else { "" }
+        ));
+    }
+}
+
+/// A script must notice a backup without some of the files.
+fn check_is_complete(summary: &BackupSummary, sentence: &str) -> Result<()> {
+    anyhow::ensure!(summary.missing.is_empty(), "{sentence}:\n  {}", summary.missing.join("\n  "));
     Ok(())
 }
 
-fn opened_by(key: &BackupKey) -> Result<coracle::BackupKey> {
+pub(super) fn opened_by(key: &BackupKey) -> Result<coracle::BackupKey> {
     Ok(match (&key.key_file, &key.passphrase_file) {
         (Some(file), _) => coracle::BackupKey::File(file.clone()),
         (None, Some(file)) => coracle::BackupKey::Passphrase(passphrase(file)?),

@@ -34,9 +34,15 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     part("Members", members.iter().flat_map(|members| member_lines(members, machine.as_ref(), &now)));
     part("Nodes", nodes.iter().flat_map(tally_lines));
     part("Pods", pods.iter().flat_map(tally_lines));
+    // A caller without the right to this list sees all addresses.
+    let open = connection.get("/coracle/v1/ports").await.unwrap_or_default();
     let ports = services.iter().take(PORTS_SHOWN).map(|port| {
+        let name = format!("{}/{}", port.namespace, port.name);
+        if port.protocol == "TCP" && open["tcp"].as_array().is_some_and(|open| !open.contains(&port.port.into())) {
+            return [name, format!("this member has not opened port {}; another program may hold it", port.port)];
+        }
         let scheme = if port.protocol == "TCP" { "http" } else { "udp" };
-        [format!("{}/{}", port.namespace, port.name), format!("{scheme}://{}:{}", connection.host(), port.port)]
+        [name, format!("{scheme}://{}:{}", connection.host(), port.port)]
     });
     let more = (services.len() > PORTS_SHOWN).then(|| "`kubectl get services -A` shows the others.".to_owned());
     part("Services", columns(&ports.collect::<Vec<_>>()).into_iter().chain(more));

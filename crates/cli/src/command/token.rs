@@ -13,8 +13,8 @@ const PATH: &str = "/coracle/v1/tokens";
 
 pub(crate) async fn run(command: TokenCommand) -> Result<()> {
     match command {
-        TokenCommand::Create { ttl, uses, description, which } => {
-            let asked = json!({ "ttlSeconds": ttl, "uses": uses, "description": description });
+        TokenCommand::Create { ttl, uses, worker, description, which } => {
+            let asked = json!({ "ttlSeconds": ttl, "uses": uses, "worker": worker, "description": description });
             let connection = connection::connect(&which).await?;
             // Alone on the standard output, for scripts.
             say(&create(&connection, &asked).await?);
@@ -59,7 +59,7 @@ pub(super) async fn create(connection: &Connection, asked: &Value) -> Result<Str
 
 async fn list(which: &Which) -> Result<()> {
     let answer = connection::connect(which).await?.get(PATH).await?;
-    let mut rows = vec![["ID", "EXPIRES", "USES LEFT", "DESCRIPTION"].map(str::to_owned)];
+    let mut rows = vec![["ID", "EXPIRES", "USES LEFT", "ADMITS", "DESCRIPTION"].map(str::to_owned)];
     for token in answer["tokens"].as_array().into_iter().flatten() {
         let expired = if token["expired"] == true { " (expired)" } else { "" };
         let uses = token["usesLeft"].as_u64().map_or_else(|| "unlimited".into(), |uses| uses.to_string());
@@ -67,6 +67,7 @@ async fn list(which: &Which) -> Result<()> {
             text(&token["id"]),
             format!("{}{expired}", text(&token["expires"])),
             uses,
+            if token["worker"] == true { "workers" } else { "all" }.into(),
             text(&token["description"]),
         ]);
     }

@@ -32,20 +32,22 @@ pub(super) struct Joining {
     /// The address of one of its members.
     pub(super) address: String,
     pub(super) token: String,
-    /// Never vote.
+    /// Only run pods.
     pub(super) worker: bool,
 }
 
 /// The default address of the API.
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6443);
 /// Where Docker Engine listens unless `DOCKER_HOST` says otherwise.
+#[cfg(target_os = "linux")]
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// How long a new member may take to get the cluster's state, and how long one that comes back waits for the others.
 const JOIN_WAIT: Duration = Duration::from_mins(10);
 const OTHERS_WAIT: Duration = Duration::from_hours(24 * 365);
-/// The time after which `up` reports a slow start.
+/// The time after which `up` reports a slow start, and `join` a slow one.
 const SLOW: Duration = Duration::from_secs(3);
-/// How long the token lives that a start prints, in seconds.
+const SLOW_JOIN: Duration = Duration::from_secs(9);
+/// How long the token lives that the first start prints, in seconds.
 const INVITATION_SECONDS: u64 = 24 * 3600;
 /// Where the data directory has that token: it lets machines in, so that only the user may read it.
 const INVITATION: &str = "invitation.token";
@@ -81,9 +83,12 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
     let mut interrupt = std::pin::pin!(interrupted());
     // `down` and the next `up` wait for this lock, so it outlasts the node's cleanup.
     let mut lock = None;
+    let is_first =
+        joining.is_none() && data_dir.as_ref().is_none_or(|directory| !directory.join(coracle_disk::MARK).exists());
     let cluster = start(&up, joining, data_dir.as_deref(), &mut lock, interrupt.as_mut()).await?;
     let mut context = None;
-    let result = serve(&up, data_dir.as_deref(), &cluster, &manifests, (&mut lock, &mut context), interrupt).await;
+    let result =
+        serve(&up, (data_dir.as_deref(), is_first), &cluster, &manifests, (&mut lock, &mut context), interrupt).await;
     // A cluster in memory is gone for good, and its context with it.
     let context = context.filter(|_| data_dir.is_none());
     let forgotten = context.map_or(Ok(()), |(path, context)| kubeconfig::remove(&path, &context));
@@ -140,6 +145,7 @@ fn say_whom_it_waits_for(data_dir: Option<&Path>) {
         return;
     }
     say(&format!("Waiting for the other members, because a majority of the voters must run: {}.", members.join(", ")));
+    say("Meanwhile this machine runs the pods that it had.");
     say(
         "Coracle looks for moved members on the local network. If it finds none, run here with any member's address: coracle join ADDRESS:PORT",
     );
@@ -189,6 +195,7 @@ async fn start(
     if up.lan {
         builder = builder.lan();
     }
+    let is_joining = joining.is_some();
     if let Some(Joining { address, token, worker }) = joining {
         if last.is_some() {
             say(&format!("This machine is a member already. It looks for the others at {address}, too."));
@@ -213,13 +220,7 @@ async fn start(
     for path in credential_paths(up) {
         builder = builder.protect(path);
     }
-    if let Some(socket) = docker_socket(&up.docker) {
-        say_without_docker(&up.docker, &socket);
-        builder = builder.docker(socket);
-    }
-    if up.network.host == HostNetwork::Auto {
-        builder = builder.host_network().host_network_helper(["host-network-helper"]);
-    }
+    builder = with_containers(builder, up);
     let usual = |port| SocketAddr::new(listen.ip(), port);
     if let Some(address) = Network::ingress(&up.network.ingress_http, usual(80)).map_err(anyhow::Error::msg)? {
         builder = builder.ingress_http(address);
@@ -254,10 +255,20 @@ async fn start(
     let slow = tokio::time::sleep(SLOW);
     let mut slow = std::pin::pin!(slow);
     let mut told = last.is_none();
+    let mut slow_join = std::pin::pin!(tokio::time::sleep(SLOW_JOIN));
+    let mut is_new_member = is_joining && last.is_none();
     loop {
         tokio::select! {
             started = starting.as_mut() => return Ok(started?),
             () = stop.as_mut() => bail!("interrupted before the cluster had started"),
+            () = slow_join.as_mut(), if is_new_member => {
+                is_new_member = false;
+                let members = data_dir.and_then(|directory| program::last_members(directory).ok()).unwrap_or_default();
+                if !members.is_empty() {
+                    let members = members.join(", ");
+                    say(&format!("This machine is admitted, and waits for the cluster's state. It dials these members: {members}."));
+                }
+            }
             () = slow.as_mut(), if !told => {
                 told = true;
                 say_whom_it_waits_for(data_dir);
@@ -284,12 +295,33 @@ fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
     kubeconfigs.into_iter().chain(folders).flatten()
 }
 
+/// Adds Docker Engine and the routes to pods and Services.
+#[cfg(target_os = "linux")]
+fn with_containers(mut builder: coracle::ClusterBuilder, up: &Up) -> coracle::ClusterBuilder {
+    if let Some(socket) = docker_socket(&up.docker) {
+        say_without_docker(&up.docker, &socket);
+        builder = builder.docker(socket);
+    }
+    if up.network.host == HostNetwork::Auto {
+        builder = builder.host_network().host_network_helper(["host-network-helper"]);
+    }
+    builder
+}
+
+#[cfg(not(target_os = "linux"))]
+fn with_containers(builder: coracle::ClusterBuilder, up: &Up) -> coracle::ClusterBuilder {
+    if up.docker == Docker::Auto {
+        say(crate::args::NO_CONTAINERS);
+    }
+    builder
+}
+
 /// Where the Docker Engine is looked for, if it is.
+#[cfg(target_os = "linux")]
 pub(super) fn docker_socket(docker: &Docker) -> Option<PathBuf> {
     match docker {
         Docker::Off => None,
         Docker::At(path) => Some(path.clone()),
-        Docker::Auto if !cfg!(target_os = "linux") => None,
         Docker::Auto => {
             let named = std::env::var("DOCKER_HOST").ok();
             let path = named.as_deref().and_then(|host| host.strip_prefix("unix://"));
@@ -299,7 +331,7 @@ pub(super) fn docker_socket(docker: &Docker) -> Option<PathBuf> {
 }
 
 /// Reports the effects of an unusable Engine. A missing Engine matters only if the user asked for one.
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 fn say_without_docker(docker: &Docker, socket: &Path) {
     let Err(error) = std::os::unix::net::UnixStream::connect(socket) else { return };
     if *docker != Docker::Auto || error.kind() != std::io::ErrorKind::NotFound {
@@ -309,9 +341,6 @@ fn say_without_docker(docker: &Docker, socket: &Path) {
         ));
     }
 }
-
-#[cfg(not(unix))]
-fn say_without_docker(_docker: &Docker, _socket: &Path) {}
 
 fn audit(audit: &Audit) -> Result<Option<AuditOptions>> {
     let Some(file) = &audit.file else { return Ok(None) };
@@ -328,7 +357,7 @@ fn audit(audit: &Audit) -> Result<Option<AuditOptions>> {
 /// Serves until the cluster is to stop; `context` is set to the kubeconfig's file and context once they are written.
 async fn serve(
     up: &Up,
-    data_dir: Option<&Path>,
+    (data_dir, is_first): (Option<&Path>, bool),
     cluster: &Cluster,
     manifests: &Manifests,
     (lock, context): (&mut Option<ServerLock>, &mut Option<(PathBuf, String)>),
@@ -339,15 +368,18 @@ async fn serve(
     let others: Vec<_> = others.filter_map(|id| Some((id, server_at(cluster.member(id).address()?)))).collect();
     let entry = Entry {
         server: server_at(address),
-        ca_certificate: cluster.ca_certificate().to_owned(),
-        token: cluster.token().to_owned(),
-        // A client may stop the first member before `follow_members` has listed the others.
+        ca_certificate: cluster.ca_certificate(),
+        token: cluster.token(),
+        // A client may stop the first member before `follow_cluster` has listed the others.
         servers: std::iter::once(server_at(address)).chain(others.iter().map(|(_, server)| server.clone())).collect(),
     };
     if let Some(directory) = data_dir {
         // Windows lets no handle write a locked file.
         *lock = None;
         *lock = Some(ServerLock::take(directory, &entry.servers)?);
+    }
+    if program::is_worker(cluster) {
+        return serve_as_worker(up, data_dir, cluster, interrupt).await;
     }
     let path = kubeconfig::path(up.which.kubeconfig.as_deref())?;
     let owner = Owner::new(data_dir);
@@ -358,28 +390,21 @@ async fn serve(
     for (id, server) in others {
         say(&format!("Member {id} serves it at {server}."));
     }
-    if let Some(address) = cluster.dns_address() {
-        say(&format!("The cluster's DNS is served at {address}."));
-    }
-    if up.network.host == HostNetwork::Auto
-        && up.nodes > 0
-        && let Some(why) = cluster.host_network_missing()
-    {
-        say(&format!("Only WebAssembly pods reach Services and pods by their addresses: {why}."));
-    }
+    say_network(up, cluster);
     let connection = Connection::inside(cluster.client());
     // A service prints into the journal, and other users may read the journal.
     let is_service = up.background.unattended && !up.background.detach;
     // Advice needs a majority, which may be lost at any moment. The member must outlive that.
     if program::can_grow(cluster)
         && !is_service
-        && let Err(error) = invite(&connection, cluster.members()[0], address, data_dir).await
+        && let Err(error) = invite(&connection, cluster.members()[0], address, data_dir, is_first).await
     {
         note(&format!("No join token was created ({error}); run `coracle token create`."));
     }
     let stop = stop_signal(cluster, interrupt);
     let mut stop = std::pin::pin!(stop);
-    let mut announcing = std::pin::pin!(announce_members(cluster));
+    let following = follow_cluster(cluster, &path, written.clone(), (&entry, &owner));
+    let mut announcing = std::pin::pin!(async { _ = tokio::join!(announce_members(cluster), following) });
     let work = async {
         let applied = async {
             import(&connection, manifests).await?;
@@ -412,9 +437,45 @@ async fn serve(
         () = stop => {}
         () = announcing => {}
         () = program::take_orders(cluster) => {}
-        () = follow_members(&connection, &path, written, (&entry, &owner)) => {}
     }
     stopped(cluster, data_dir)
+}
+
+/// A worker has no credentials for a kubeconfig.
+async fn serve_as_worker(
+    up: &Up,
+    data_dir: Option<&Path>,
+    cluster: &Cluster,
+    interrupt: impl Future<Output = ()>,
+) -> Result<()> {
+    if !up.manifests.is_empty() {
+        bail!("this machine is a worker, which only runs pods; apply the manifests on another member");
+    }
+    say(&format!("Coracle {} runs pods here as a worker.", env!("CARGO_PKG_VERSION")));
+    say("A worker serves no API and no Ingress: use kubectl with another member.");
+    say_network(up, cluster);
+    if up.background.unattended {
+        background::release_terminal(&down_command(up, data_dir, None));
+    } else {
+        say("Press Ctrl-C to stop.");
+    }
+    tokio::select! {
+        () = stop_signal(cluster, interrupt) => {}
+        () = announce_members(cluster) => {}
+    }
+    stopped(cluster, data_dir)
+}
+
+fn say_network(up: &Up, cluster: &Cluster) {
+    if let Some(address) = cluster.dns_address() {
+        say(&format!("The cluster's DNS is served at {address}."));
+    }
+    if up.network.host == HostNetwork::Auto
+        && up.nodes > 0
+        && let Some(why) = cluster.host_network_missing()
+    {
+        say(&format!("Only WebAssembly pods reach Services and pods by their addresses: {why}."));
+    }
 }
 
 /// The command that stops this process, and no other cluster of the machine.
@@ -438,7 +499,13 @@ async fn announce_members(cluster: &Cluster) {
 }
 
 /// Says how other machines join, where they can reach this one.
-async fn invite(connection: &Connection, id: u64, address: SocketAddr, data_dir: Option<&Path>) -> Result<()> {
+async fn invite(
+    connection: &Connection,
+    id: u64,
+    address: SocketAddr,
+    data_dir: Option<&Path>,
+    is_first: bool,
+) -> Result<()> {
     if address.ip().is_loopback() {
         return Ok(());
     }
@@ -449,31 +516,34 @@ async fn invite(connection: &Connection, id: u64, address: SocketAddr, data_dir:
         say("Other machines cannot join: this one has no address that they could reach.");
         return Ok(());
     };
-    let token = invitation(connection, data_dir).await?;
+    let Some(token) = invitation(connection, data_dir, is_first).await? else {
+        say(&format!("Another machine joins at {reached}, with a token from `coracle token create`."));
+        return Ok(());
+    };
     say("Another machine joins, within a day, with:");
     say(&format!("    coracle join {reached} --token {token}"));
     Ok(())
 }
 
-/// The token that a start prints. It reuses an earlier start's valid token, so that tokens do not pile up.
-async fn invitation(connection: &Connection, data_dir: Option<&Path>) -> Result<String> {
+/// The token that a start prints. Only the cluster's first start makes one, so that a restart undoes no revocation.
+async fn invitation(connection: &Connection, data_dir: Option<&Path>, is_first: bool) -> Result<Option<String>> {
     let file = data_dir.map(|directory| directory.join(INVITATION));
-    if let Some(token) = file.as_ref().and_then(|file| fs::read_to_string(file).ok())
-        && super::token::is_valid(connection, token.trim()).await?
-    {
-        return Ok(token.trim().to_owned());
+    if !is_first {
+        let Some(token) = file.and_then(|file| fs::read_to_string(file).ok()) else { return Ok(None) };
+        return Ok(super::token::is_valid(connection, token.trim()).await?.then(|| token.trim().to_owned()));
     }
     let asked = json!({ "ttlSeconds": INVITATION_SECONDS, "description": "printed by `coracle up`" });
     let token = super::token::create(connection, &asked).await?;
     if let Some(file) = file {
         kubeconfig::write_private(&file, &token)?;
     }
-    Ok(token)
+    Ok(Some(token))
 }
 
-/// Keeps the servers of all members in the kubeconfig, for ever. First writes the context, if a full disk prevented that.
-async fn follow_members(
-    connection: &Connection,
+/// Keeps this member's credentials and the servers of all members in the kubeconfig, for ever. First writes the context, if a full
+/// disk prevented that.
+async fn follow_cluster(
+    cluster: &Cluster,
     path: &Path,
     mut written: Option<Written>,
     (entry, owner): (&Entry, &Owner),
@@ -485,19 +555,35 @@ async fn follow_members(
         tokio::time::sleep(MEMBERS_INTERVAL).await;
         written = kubeconfig::write(path, entry, owner).ok();
     };
-    let mut known = Vec::new();
+    let connection = Connection::inside(cluster.client());
+    // A context with another token is the user's own work.
+    let ours = |token: &str| {
+        let contexts = kubeconfig::find(path).unwrap_or_default();
+        contexts.into_iter().find(|(name, ours)| name == context && ours.token == token).map(|(_, ours)| ours)
+    };
+    let (mut known, mut written_token) = (Vec::new(), entry.token.clone());
     loop {
-        if let Ok(members) = super::members::read(connection).await {
+        let (token, ca_certificate) = (cluster.token(), cluster.ca_certificate());
+        if token != written_token
+            && let Some(ours) = ours(&written_token)
+        {
+            match kubeconfig::update(path, context, &Entry { ca_certificate, token: token.clone(), ..ours }) {
+                Ok(()) => {
+                    written_token.clone_from(&token);
+                    say(&format!("The cluster's keys were replaced. The context {context:?} has the new credentials."));
+                }
+                Err(error) => note(&format!("The context {context:?} lacks the cluster's new credentials: {error:#}.")),
+            }
+        }
+        if let Ok(members) = super::members::read(&connection).await {
             let servers = super::members::servers(&members);
-            let contexts = kubeconfig::find(path).unwrap_or_default();
-            let ours = contexts.into_iter().find(|(name, ours)| name == context && ours.token == entry.token);
-            if let Some((_, ours)) = ours.filter(|_| servers != known)
+            if let Some(ours) = ours(&written_token).filter(|_| servers != known)
                 && kubeconfig::update(path, context, &Entry { servers: servers.clone(), ..ours }).is_ok()
             {
                 known = servers;
             }
         }
-        tokio::time::sleep(MEMBERS_INTERVAL).await;
+        let _ = tokio::time::timeout(MEMBERS_INTERVAL, program::until_keys_change(cluster, &token)).await;
     }
 }
 

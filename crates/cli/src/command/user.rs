@@ -1,4 +1,4 @@
-//! `coracle user add`: a kubeconfig for a teammate, with a certificate in that user's name, and optionally a namespace.
+//! `coracle user`: a kubeconfig for a teammate, with a certificate in that user's name and optionally a namespace; and its revocation.
 
 use std::path::PathBuf;
 
@@ -18,6 +18,13 @@ const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 pub(crate) async fn run(command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Add(add) => self::add(add).await,
+        UserCommand::Revoke { name, which } => {
+            let path = format!("/coracle/v1/users/revoke?name={}", encode(&name));
+            connection::connect(&which).await?.json(Method::POST, &path, "application/json", &Value::Null).await?;
+            say(&format!("All certificates that name {name:?} are revoked. The user's role bindings stay."));
+            note("The cluster keeps no list of users, so it cannot notice a mistyped name.");
+            Ok(())
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use crate::terminal::{Tone, data, paint, say};
 
 pub(crate) async fn run(why: Why) -> Result<()> {
     let object = why.object.join("/");
-    let (kind, name) = object.split_once('/').unwrap_or(("pod", &object));
+    let (kind, name) = object.split_once('/').unwrap_or(("", &object));
     let explanation = connection::connect(&why.which).await?.why(kind, &why.namespace, name).await?;
     match why.output {
         Some(output) => data(output, &[serde_json::to_value(explanation)?]),

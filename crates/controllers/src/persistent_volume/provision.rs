@@ -1,7 +1,7 @@
 //! A new volume for a claim that no existing volume serves, or the Event that says why the claim waits.
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
-use coracle_api::storage::{LOCAL_DRIVER, NO_PROVISIONER, SELECTED_NODE, attribute};
+use coracle_api::storage::{LOCAL_DRIVER, NO_PROVISIONER, SELECTED_NODE, affinity_to, attribute};
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
@@ -79,7 +79,6 @@ fn emptiest_node<'a>(view: &'a View, class: StorageClass<'_>) -> Option<&'a str>
 
 fn local_volume(object: &Object, claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>, node: &str) -> Vec<Action> {
     let name = format!("pvc-{}", claim.metadata().uid());
-    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
     let volume = json!({
         "kind": "PersistentVolume", "apiVersion": "v1",
         "metadata": {"name": name, "annotations": {PROVISIONED_BY: LOCAL_DRIVER}},
@@ -88,7 +87,7 @@ fn local_volume(object: &Object, claim: PersistentVolumeClaim<'_>, class: Storag
             "capacity": {"storage": claim.spec().resources().requests().json()["storage"]},
             "claimRef": PersistentVolume(&Value::Null).reservation(claim)["spec"]["claimRef"],
             "csi": {"driver": LOCAL_DRIVER, "volumeHandle": name, "volumeAttributes": {"node": node}},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+            "nodeAffinity": affinity_to(node),
             "persistentVolumeReclaimPolicy": class.reclaim_policy(),
             "storageClassName": class.metadata().name(),
         },

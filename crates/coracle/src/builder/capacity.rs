@@ -83,7 +83,7 @@ impl ClusterBuilder {
 
     /// The memory of each member of this process. A cluster under virtual time must not depend on the machine.
     pub(crate) fn member_memory(&self) -> Option<u64> {
-        let memory = (self.clock == ClusterClock::System).then(crate::system::memory).flatten()?;
+        let memory = (self.clock == ClusterClock::System).then(coracle_os::machine::memory).flatten()?;
         Some(memory.capacity / self.members_or_one())
     }
 

@@ -55,6 +55,7 @@ async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store(
     let folder = tempfile::tempdir().unwrap();
     let cluster = Cluster::builder().nodes(0).data_dir(folder.path()).start().await.unwrap();
     let reader = fill(&cluster).await;
+    let admin = cluster.token();
     cluster.member(1).stop().await;
     for _ in 0..5 {
         let member = Member::begin(&cluster.process, MemberId(1), None).unwrap();
@@ -65,7 +66,7 @@ async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store(
             }
         };
         tokio::time::timeout(Duration::from_mins(1), alone).await.unwrap();
-        assert!(is_found(&member.server, [cluster.token(), &reader]).await);
+        assert!(is_found(&member.server, [&admin, &reader]).await);
         member.stop(&cluster.process).await;
     }
     cluster.shutdown().await;
@@ -75,22 +76,23 @@ async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store(
 async fn a_member_that_has_not_heard_a_leader_since_its_start_answers_nothing_from_an_empty_store() {
     let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(0).members(3).start().await.unwrap();
     let reader = fill(&cluster).await;
+    let admin = cluster.token();
     for id in 1..=3 {
         cluster.member(id).stop().await;
     }
     let first = Member::begin(&cluster.process, MemberId(1), None).unwrap();
-    assert!(!is_found(&first.server, [cluster.token(), &reader]).await);
-    let own_routes = ["/coracle/v1/settings", "/coracle/v1/tokens"].map(|uri| (cluster.token(), uri));
+    assert!(!is_found(&first.server, [&admin, &reader]).await);
+    let own_routes = ["/coracle/v1/settings", "/coracle/v1/tokens"].map(|uri| (admin.as_str(), uri));
     for (token, uri) in own_routes.into_iter().chain([("", "/version"), ("", "/readyz")]) {
         let (code, body) = get(&first.server, token, uri).await;
         assert!(code >= 500, "{uri}: {code} {body}");
     }
-    for (token, uri) in [("", "/livez"), (cluster.token(), "/version"), (cluster.token(), "/coracle/v1/members")] {
+    for (token, uri) in [("", "/livez"), (admin.as_str(), "/version"), (admin.as_str(), "/coracle/v1/members")] {
         assert_eq!(get(&first.server, token, uri).await.0, 200, "{uri}");
     }
     let second = Member::begin(&cluster.process, MemberId(2), None).unwrap();
     first.server.replica.views.clone().wait_for(crate::start::is_bootstrapped).await.unwrap();
-    assert!(is_found(&first.server, [cluster.token(), &reader]).await);
+    assert!(is_found(&first.server, [&admin, &reader]).await);
     join_all([first, second].map(|member| member.stop(&cluster.process))).await;
     cluster.shutdown().await;
 }

@@ -23,7 +23,8 @@ pub(super) async fn start(process: &Process, member: &mut Member) -> Result<Opti
         );
     }
     let options = IngressOptions { http: settings.ingress_http, https: settings.ingress_https };
-    if options.http.is_some() || options.https.is_some() {
+    // An Ingress needs the keys of its TLS hosts, which a worker must not have.
+    if (options.http.is_some() || options.https.is_some()) && !member.api.replica.is_worker {
         let tls = IngressTls { provider: tls::server_provider(), default: tls::self_signed(DEFAULT_HOST)? };
         let serving = ingress::serve(Arc::clone(&plane), options, tls, opens);
         member.spawn("the sockets of Ingresses", serving.map_err(|error| Error::tls(&error))?);

@@ -1,16 +1,16 @@
 //! Coracle's own routes beside Kubernetes': metrics, the images of the node, the members, certificates of users, backups. RBAC guards them: by
 //! default `system:masters` may use all, and `system:monitoring` the metrics.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
+use coracle_api::resources::PODS;
 use coracle_api::{Reason, Request, Status, UserInfo};
 use coracle_apiserver::rbac::check_path;
+use coracle_engine::worker::secrets_of;
 use coracle_engine::{ClusterRecord, Input, MemberRecord, Wants};
 use coracle_raft::MemberId;
 use coracle_store::View;
-use futures_util::stream;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderValue, Method, Response};
@@ -20,15 +20,23 @@ use super::request_body::RequestBody;
 use super::{body, method, passed_headers, query, upload};
 use crate::http::HttpServer;
 use crate::join::{self, CA_PATH, JOIN_PATH};
-use crate::member_health::{CONTROL_PLANE_ROLE, WORKER_ROLE};
+use crate::keyring::changes;
+use crate::keyring::{self, Credential};
 use crate::settings;
 use crate::supervisor::Order;
+use crate::transfer::{IMAGE_CONTENTS, IMAGE_OFFER, VOLUME_FILES};
+use crate::volumes::UPLOAD_PIECE_BYTES_MAX;
 
 /// Users of this group may do everything. Routes that grant equal power require this group, regardless of roles.
 const MASTERS: &str = "system:masters";
 /// The routes that an administrator needs most while a starting member finds no leader. They read nothing of the state.
 const WITHOUT_STATE: [&str; 4] =
     ["/metrics", "/coracle/v1/members", "/coracle/v1/members/meet", "/coracle/v1/shutdown"];
+/// The routes that may revoke the client's own credential, and must still finish and answer. They read no body.
+pub(super) const REVOKING: [&str; 3] =
+    ["/coracle/v1/members/remove", "/coracle/v1/users/revoke", "/coracle/v1/keys/replace"];
+/// Further routes that grant access. Like [`REVOKING`], they need every earlier revocation.
+const GRANTING: [&str; 3] = ["/coracle/v1/members/promote", "/coracle/v1/users", "/coracle/v1/tokens"];
 /// How long the name of an image or a user may be.
 const NAME_MAX: usize = 512;
 /// The attempts to change a member's record under concurrent writes.
@@ -60,6 +68,11 @@ pub(super) async fn serve(
         server.replica.read().await?;
     }
     let user = check()?;
+    let credential = parts.extensions.get::<Credential>();
+    if parts.method != Method::GET && (REVOKING.contains(&path) || GRANTING.contains(&path)) {
+        server.replica.read().await?;
+        credential.map(|credential| server.api.keyring.trust().check(credential)).transpose()?;
+    }
     match (path, &parts.method) {
         ("/metrics", &Method::GET) => {
             let (plane, peers) = (statistics(server).await, server.api.peers.network().map(|network| &network.traffic));
@@ -68,6 +81,12 @@ pub(super) async fn serve(
         }
         ("/coracle/v1/images", &Method::GET) if parts.uri.query().is_some() => {
             let (name, server) = (name(parts)?, Arc::clone(server));
+            let copies = server.api.copies();
+            // Only a node with the program can describe it. A container image has no details.
+            let canonical = coracle_runtime::canonical_image_name(&name).unwrap_or_default();
+            if copies.list().iter().any(|(name, image)| *name == canonical && image.version.architecture.is_none()) {
+                copies.provide(&name, &|| ()).await.map_err(|why| coracle_engine::unavailable(&why))?;
+            }
             let found = tokio::task::spawn_blocking(move || server.images.inspect(&name)).await;
             let found = found.map_err(|error| Status::internal(format!("the image was not read: {error}")))??;
             Ok(json_response(&json!(found)))
@@ -75,14 +94,28 @@ pub(super) async fn serve(
         ("/coracle/v1/images", &Method::GET) => {
             let mut images = server.images.list()?;
             images.extend(server.images.list_containers().await);
-            Ok(json_response(&json!({ "images": images })))
+            Ok(json_response(&json!({ "images": crate::images::with_imported(images, server.api.copies().list()) })))
         }
         ("/coracle/v1/images", &Method::PUT) => {
-            Ok(json_response(&json!(upload::image(server, name(parts)?, body.take()).await?)))
+            let name = name(parts)?;
+            let import = Box::pin(upload::image(server, name.clone(), body.take()));
+            let (record, warning) = Box::pin(server.api.copies().import(&name, import)).await?;
+            let mut answer = json!(record);
+            answer["warning"] = json!(warning);
+            Ok(json_response(&answer))
         }
         ("/coracle/v1/images", &Method::DELETE) => {
-            server.images.remove(&name(parts)?)?;
+            let name = name(parts)?;
+            // Only other nodes may have a listed image, and each node removes a container image by itself.
+            let locally = |was_listed| {
+                server.images.remove(&name).or_else(|status| if was_listed { Ok(()) } else { Err(status) })
+            };
+            server.api.copies().remove(&name, locally).await.map_err(|why| coracle_engine::unavailable(&why))??;
             Ok(json_response(&json!({})))
+        }
+        (IMAGE_OFFER | IMAGE_CONTENTS | VOLUME_FILES, _) => {
+            check_is_master(&user, "this route reaches the images and the volumes of every namespace")?;
+            Box::pin(transfer(server, parts, path, body)).await
         }
         ("/coracle/v1/ports", &Method::GET) => Ok(json_response(&json!({ "tcp": server.open_ports.tcp() }))),
         ("/coracle/v1/members", &Method::GET) => Ok(json_response(&members(server).await)),
@@ -90,10 +123,7 @@ pub(super) async fn serve(
             transfer_lead(server, parts).await?;
             Ok(json_response(&json!({})))
         }
-        ("/coracle/v1/members/remove", &Method::POST) => {
-            change_member(server, parts, Wants::Removed).await?;
-            Ok(json_response(&json!({})))
-        }
+        ("/coracle/v1/members/remove", &Method::POST) => Ok(json_response(&remove_member(server, parts).await?)),
         ("/coracle/v1/members/promote", &Method::POST) => {
             change_member(server, parts, Wants::Voter).await?;
             Ok(json_response(&json!({})))
@@ -109,7 +139,7 @@ pub(super) async fn serve(
             check_is_master(&user, "a joining machine gets the cluster's keys")?;
             let body = body.read(server, USER_BYTES_MAX).await?;
             let asked = serde_json::from_slice(&body).map_err(|error| Status::bad_request(error.to_string()))?;
-            Ok(json_response(&server.join_token(&asked).await?))
+            Ok(json_response(&server.join_token(credential, &asked).await?))
         }
         ("/coracle/v1/tokens", &Method::GET) => Ok(json_response(&join::list(&server.api))),
         ("/coracle/v1/tokens", &Method::DELETE) => {
@@ -127,6 +157,14 @@ pub(super) async fn serve(
             let body = body.read(server, USER_BYTES_MAX).await?;
             Ok(json_response(&sign_user(server, &user, &body)?))
         }
+        ("/coracle/v1/users/revoke", &Method::POST) => {
+            check_is_master(&user, "a revocation can lock out any user")?;
+            let name = name(parts)?;
+            changes::revoke_user(&server.replica, &name).await?;
+            tracing::info!(user = name, by = user.name, "a user's certificates are revoked");
+            Ok(json_response(&json!({})))
+        }
+        ("/coracle/v1/keys/replace", &Method::POST) => Ok(json_response(&replace_keys(server, &user).await?)),
         ("/coracle/v1/snapshot", &Method::POST) => {
             let body = body.read(server, USER_BYTES_MAX).await?;
             snapshot(server, &user, &body).await
@@ -147,6 +185,8 @@ pub(super) async fn serve(
             | "/coracle/v1/shutdown"
             | "/coracle/v1/snapshot"
             | "/coracle/v1/users"
+            | "/coracle/v1/users/revoke"
+            | "/coracle/v1/keys/replace"
             | "/coracle/v1/members"
             | "/coracle/v1/members/meet"
             | "/coracle/v1/members/remove"
@@ -162,11 +202,37 @@ pub(super) async fn serve(
     }
 }
 
+/// Serves images and the files of volumes to other members, and takes the files of a restore in.
+async fn transfer(
+    server: &HttpServer,
+    parts: &Parts,
+    path: &str,
+    body: &mut RequestBody,
+) -> Result<Response<Body>, Status> {
+    let pairs = query(parts.uri.query().unwrap_or_default());
+    let [node, name, checksum, upload, offset] = ["node", "name", "checksum", "upload", "offset"]
+        .map(|wanted| pairs.iter().find(|(key, _)| key == wanted).map_or("", |(_, value)| value.as_str()));
+    let (copies, volumes) = (server.api.copies(), server.api.volumes());
+    let answer = match (path, &parts.method) {
+        (IMAGE_OFFER, &Method::POST) => copies.offer(name).await.map(|()| Body::empty()),
+        (IMAGE_CONTENTS, &Method::GET) => copies.contents(node, name, checksum).await.map(Body::from_stream),
+        (VOLUME_FILES, &Method::GET) => volumes.files(node, name).await.map(Body::from_stream),
+        (VOLUME_FILES, &Method::PUT) => {
+            let offset = offset.parse().map_err(|_| Status::bad_request("the query must have the piece's offset"))?;
+            let piece = body.read(server, UPLOAD_PIECE_BYTES_MAX).await?;
+            volumes.upload(node, upload, offset, piece).await.map(|()| Body::empty())
+        }
+        _ => return Err(Status::method_not_allowed()),
+    };
+    answer.map(Response::new).map_err(Status::bad_request)
+}
+
 /// Answers a joining machine, which asks for the cluster's authority and for admission. These routes need no user.
 pub(super) async fn let_in(server: &HttpServer, parts: &Parts, asked: &[u8]) -> Result<Response<Body>, Status> {
     match (parts.uri.path(), &parts.method) {
         (CA_PATH, &Method::GET) => {
-            let mut response = coracle_api::Response::text(200, server.access.authority.certificate.clone());
+            let mut response =
+                coracle_api::Response::text(200, server.api.keyring.identity().authority.certificate.clone());
             response.headers = vec![("content-type", "application/pem-certificate-chain".into())];
             Ok(body::plain(response))
         }
@@ -196,9 +262,13 @@ async fn members(server: &HttpServer) -> Value {
 
 async fn member(server: &HttpServer, record: MemberRecord, level: Option<u32>) -> Value {
     let report = server.api.peers.report(record.id).await;
-    let (status, version) = report.map_or((None, None), |report| (Some(report.status), Some(report.version)));
+    let status =
+        report.as_ref().map(|it| it.status.as_ref().map_or_else(|| json!({"role": "Worker"}), |raft| json!(raft)));
+    let version = report.map(|report| report.version);
+    // A member publishes its token once it has saved the keys.
+    let has_keys = server.api.peers.network().is_none() || server.api.keyring.trust().has_token_of(record.id);
     json!({
-        "id": record.id, "name": record.name, "addresses": record.addresses, "wants": record.wants,
+        "hasKeys": has_keys, "id": record.id, "name": record.name, "addresses": record.addresses, "wants": record.wants,
         "status": status, "version": version, "featureLevel": level,
     })
 }
@@ -217,20 +287,24 @@ async fn meet(server: &HttpServer, parts: &Parts) -> Result<Value, Status> {
     Ok(json!({ "id": met, "name": name }))
 }
 
-/// Changes a member's desired role. The leader then changes the Raft group.
-async fn change_member(server: &HttpServer, parts: &Parts, wants: Wants) -> Result<(), Status> {
+/// Changes a member's desired role. The leader then changes the Raft group. Returns the earlier record.
+async fn change_member(server: &HttpServer, parts: &Parts, wants: Wants) -> Result<MemberRecord, Status> {
     for _ in 0..CHANGE_TRIES {
         let view = server.replica.view();
-        let mut record = named_member(&view, parts)?;
-        if wants == Wants::Removed && MemberRecord::all(&view).iter().filter(|other| stays(other)).count() == 1 {
-            return Err(Status::bad_request("the last member of a cluster cannot be removed"));
+        let record = named_member(&view, parts)?;
+        if wants != Wants::Removed {
+            check_can_vote(&record)?;
+        } else if !MemberRecord::all(&view).iter().any(|other| other.id != record.id && other.wants.is_full()) {
+            return Err(Status::bad_request("the last member of a cluster cannot be removed; workers do not count"));
         }
-        record.wants = wants;
         let gone = || Status::bad_request(format!("member {} was removed already", record.id.0));
-        let transaction = record.update(&view).ok_or_else(gone)?;
+        let mut transaction = MemberRecord { wants, ..record.clone() }.update(&view).ok_or_else(gone)?;
+        if wants == Wants::Removed {
+            keyring::revoke_member(&view, record.id, &mut transaction);
+        }
         if server.replica.propose(transaction).await?.is_ok() {
             tracing::info!(member = record.id.0, ?wants, "a member's role is changed");
-            return follow_with_node(server, &record).await;
+            return Ok(record);
         }
     }
     Err(Status::failure(409, Some(Reason::Conflict), "other clients keep changing the member; try again"))
@@ -284,19 +358,35 @@ fn stays(record: &MemberRecord) -> bool {
     record.wants != Wants::Removed
 }
 
-/// Deletes the node of a removed member, so that its pods are replaced. The node of a promoted member gets its new role.
-async fn follow_with_node(server: &HttpServer, member: &MemberRecord) -> Result<(), Status> {
-    let (user, path) = (UserInfo::admin("system:coracle:members"), format!("/api/v1/nodes/{}", member.name));
-    let request = if stays(member) {
-        let patch = json!({"metadata": {"labels": {CONTROL_PLANE_ROLE: "", WORKER_ROLE: null}}});
-        Request::new(coracle_api::Method::Patch, path, user).content_type("application/merge-patch+json").json(patch)
-    } else {
-        Request::new(coracle_api::Method::Delete, path, user)
-    };
-    match server.api.respond(request).await.failure() {
-        Some(status) if status.code != 404 => Err(status),
-        _ => Ok(()),
+fn check_can_vote(member: &MemberRecord) -> Result<(), Status> {
+    let message = format!("{} is a worker and cannot vote; remove it, and let it join without --worker", member.name);
+    member.wants.is_full().then_some(()).ok_or_else(|| Status::bad_request(message))
+}
+
+/// Removes a member and deletes its node, so that its pods are replaced.
+async fn remove_member(server: &HttpServer, parts: &Parts) -> Result<Value, Status> {
+    let own = parts.extensions.get().and_then(|credential| server.api.keyring.trust().member_of(credential));
+    let member = change_member(server, parts, Wants::Removed).await?;
+    let delete = |path| Request::new(coracle_api::Method::Delete, path, UserInfo::admin("system:coracle:members"));
+    let (mut deletions, mut secrets) = (vec![delete(format!("/api/v1/nodes/{}", member.name))], Vec::new());
+    if member.wants == Wants::Worker {
+        let view = server.replica.view();
+        secrets.extend(secrets_of(&view, &member.name).iter().map(|key| format!("{}/{}", key.namespace, key.name)));
+        // The tokens on the worker's disk end with their pods, and the garbage collector would wait first.
+        deletions.extend(view.indexed(&PODS, "spec.nodeName", &member.name).map(|pod| {
+            delete(format!("/api/v1/namespaces/{}/pods/{}", pod.key().namespace, pod.key().name))
+                .json(json!({"gracePeriodSeconds": 0, "preconditions": {"uid": pod.metadata().uid}}))
+        }));
     }
+    let mut failure = None;
+    for deletion in deletions {
+        let failed = server.api.respond(deletion).await.failure();
+        failure = failure.or(failed.filter(|status| !matches!(status.code, 404 | 409)));
+    }
+    join::sweep(&server.api).await;
+    let has_keys = server.api.peers.network().is_some() && member.wants.is_full();
+    let answer = json!({ "hasKeys": has_keys, "revokesClient": own == Some(member.id), "secrets": secrets });
+    failure.map_or(Ok(answer), Err)
 }
 
 fn named_member(view: &View, parts: &Parts) -> Result<MemberRecord, Status> {
@@ -309,6 +399,7 @@ fn named_member(view: &View, parts: &Parts) -> Result<MemberRecord, Status> {
 /// Asks that the member of the query leads.
 async fn transfer_lead(server: &HttpServer, parts: &Parts) -> Result<(), Status> {
     let member = named_member(&server.replica.view(), parts)?;
+    check_can_vote(&member)?;
     let sent = server.replica.brain.send(Input::TransferLead(member.id)).await;
     sent.then_some(()).ok_or_else(|| Status::internal("the member is stopping"))
 }
@@ -339,25 +430,42 @@ fn sign_user(server: &HttpServer, client: &UserInfo, body: &[u8]) -> Result<Valu
     }
     let request = asked["request"].as_str().unwrap_or_default();
     let signed = server
-        .access
+        .api
+        .keyring
+        .identity()
         .authority
-        .sign_user(request, (user, asked["group"].as_str()), days)
+        .sign_user(request, (user, asked["group"].as_str()), days, server.replica.view().revision())
         .map_err(|error| Status::bad_request(format!("the certificate request cannot be signed: {error}")))?;
     tracing::info!(user, group = asked["group"].as_str(), "a certificate was signed");
     Ok(json!({ "certificate": signed.certificate, "expires": signed.expires.rfc3339() }))
 }
 
+/// Replaces the cluster's keys. The answer has this member's new token, because the client's own credential ends.
+async fn replace_keys(server: &HttpServer, client: &UserInfo) -> Result<Value, Status> {
+    check_is_master(client, "new keys end the credential of every client")?;
+    if server.access.stands_in {
+        return Err(Status::bad_request("the test suite has supplied this server's keys, so they cannot be replaced"));
+    }
+    changes::replace_keys(&server.replica, &server.api.keyring).await?;
+    tracing::warn!(user = client.name, "the cluster's keys are replaced");
+    // The keys are replaced in any case, and the member's own task repeats a failed attempt.
+    let _ = server.api.token_publisher(server.origin.id).publish().await;
+    join::sweep(&server.api).await;
+    let identity = server.api.keyring.identity();
+    Ok(json!({ "caCertificate": identity.authority.certificate, "token": identity.token }))
+}
+
 /// Streams a backup. It contains the cluster's keys, so only `system:masters` may take it. The body may have a `passphrase` to
-/// seal it with.
+/// seal it with, and `stateOnly` to leave out images and volumes.
 async fn snapshot(server: &Arc<HttpServer>, user: &UserInfo, body: &[u8]) -> Result<Response<Body>, Status> {
     check_is_master(user, "a backup has the keys of the cluster")?;
     let asked: Value = match body {
         [] => Value::Null,
         body => serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?,
     };
-    let pieces = server.save(asked["passphrase"].as_str().map(str::to_owned)).await?;
+    let pieces = server.save(asked["passphrase"].as_str().map(str::to_owned), asked["stateOnly"] != true).await?;
     tracing::info!(user = user.name, "a backup is saved");
-    let mut response = Response::new(Body::from_stream(stream::iter(pieces.map(Ok::<_, Infallible>))));
+    let mut response = Response::new(Body::from_stream(pieces));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     Ok(response)
 }
@@ -366,7 +474,7 @@ fn name(parts: &Parts) -> Result<String, Status> {
     let pairs = query(parts.uri.query().unwrap_or_default());
     let name = pairs.into_iter().find(|(key, _)| key == "name").map(|(_, value)| value).unwrap_or_default();
     if name.is_empty() || name.len() > NAME_MAX {
-        return Err(Status::bad_request(format!("the query must have the image's name, of 1 to {NAME_MAX} bytes")));
+        return Err(Status::bad_request(format!("the query must have a name of 1 to {NAME_MAX} bytes")));
     }
     Ok(name)
 }

@@ -5,20 +5,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody as _};
+use axum::body::Body;
 use coracle_api::{Reason, Request, Status, UserInfo};
 use coracle_apiserver::TunnelSpec;
 use coracle_apiserver::rbac::check_request;
 use coracle_engine::MemberRecord;
 use coracle_network::tunnel::proxy::asked_host;
-use futures_util::StreamExt as _;
 use http::header::{AUTHORIZATION, CONTENT_SECURITY_POLICY, ORIGIN, UPGRADE};
 use http::request::Parts;
-use http::{HeaderValue, Method, Response, StatusCode};
+use http::{HeaderValue, Method, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Certified, Outside, body, passed_headers};
+use super::{Certified, body, passed_headers};
 use crate::http::HttpServer;
 
 pub(super) mod files;
@@ -50,6 +49,10 @@ pub(super) fn authenticate(
             valid.inspect_err(|_| session.ended.cancel())?;
         }
         let user = session.user.clone();
+        if let Some(credential) = &session.made_by {
+            server.api.keyring.trust().check(credential).inspect_err(|_| session.ended.cancel())?;
+            parts.extensions.insert(credential.clone());
+        }
         parts.extensions.insert(session);
         Ok(user)
     }))
@@ -68,18 +71,9 @@ fn check_origin(parts: &Parts) -> Result<(), Status> {
     Err(forbidden("only the dashboard's own origin may use a dashboard session"))
 }
 
-/// Ends the watches, logs and terminals of a session with the session.
-pub(super) fn end_with_session(server: &HttpServer, parts: &Parts, response: Response<Body>) -> Response<Body> {
-    let Some(session) = parts.extensions.get::<Session>() else { return response };
-    let end = session.end(server.replica.now().wall);
-    match parts.extensions.get::<Outside>() {
-        Some(outside) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
-            outside.movement.cut_at(end);
-            response
-        }
-        _ if response.body().size_hint().exact().is_some() => response,
-        _ => response.map(|body| Body::from_stream(body.into_data_stream().take_until(end))),
-    }
+/// The end of a request's session, if it has one.
+pub(super) fn end_of_session(server: &HttpServer, parts: &Parts) -> Option<impl Future<Output = ()> + Send + use<>> {
+    Some(parts.extensions.get::<Session>()?.end(server.replica.now().wall))
 }
 
 /// Keeps a session from loading a pod's web content into the dashboard's origin.
@@ -164,6 +158,7 @@ fn link(server: &HttpServer, parts: &Parts, user: &UserInfo, seconds: u64) -> Re
         Some(certified) => Session::new(user.clone(), None, expires.min(certified.expires)),
         None => Session::new(user.clone(), bearer(parts).map(str::to_owned), expires),
     };
+    let session = Session { made_by: parts.extensions.get().cloned(), ..session };
     let expires = session.expires.rfc3339();
     let code = server.access.sessions.offer(session, now)?;
     let own =

@@ -86,16 +86,45 @@ impl Caller<'_> {
         look(&Sight::new(&self.view, self.server.replica.now().wall, &may, members, logs))
     }
 
-    async fn status(&self) -> Overview {
-        let members = if self.check(MEMBERS).is_ok() { Some(self.server.probe_members().await) } else { None };
-        let machine = members.is_some().then(|| self.server.machine_facts());
-        let namespace = self.request.param("namespace").unwrap_or_default();
-        self.look(members.as_ref(), &[], |sight| coracle_why::overview(sight, namespace, machine))
+    /// Asks each member, because a connection to a machine that has just died still looks open.
+    async fn members(&self) -> Option<Members> {
+        self.check(MEMBERS).ok()?;
+        Some(self.server.probe_members().await)
     }
 
+    async fn status(&self) -> Overview {
+        let members = self.members().await;
+        let machine = members.is_some().then(|| self.server.machine_facts());
+        let namespace = self.request.param("namespace").unwrap_or_default();
+        let members = members.as_ref();
+        let mut overview = self.look(members, &[], |sight| coracle_why::overview(sight, namespace, machine));
+        let unwell = overview.pods.iter_mut().flat_map(|pods| &mut pods.unwell);
+        let quoting: Vec<_> = unwell.map(|pod| self.quote(members, pod)).collect();
+        futures_util::future::join_all(quoting).await;
+        overview
+    }
+
+    /// Adds a crash's last line to its cause, if the caller may read the log.
+    async fn quote(&self, members: Option<&Members>, pod: &mut coracle_why::Unwell) {
+        let (Some(namespace), Some(log)) = (pod.namespace.clone(), pod.wanted.clone()) else { return };
+        let lines = timeout(WAIT, self.lines(&namespace, &log)).await.ok().and_then(Result::ok).unwrap_or_default();
+        if !lines.is_empty() {
+            self.look(members, &[Log { lines, ..log }], |sight| pod.quote(sight));
+        }
+    }
+
+    /// Without a kind, the first of [`KINDS`] that has an object of this name for the caller.
     fn subject(&self) -> Result<ObjectKey, Status> {
+        if let Some(kind) = self.request.param("kind").filter(|kind| !kind.is_empty()) {
+            return self.subject_of(kind);
+        }
+        let mut keys = KINDS.iter().filter_map(|kind| self.subject_of(kind).ok());
+        keys.find(|key| self.view.object(key).is_some()).map_or_else(|| self.subject_of("Pod"), Ok)
+    }
+
+    fn subject_of(&self, kind: &str) -> Result<ObjectKey, Status> {
         let param = |name| self.request.param(name).filter(|value| !value.is_empty());
-        let (registry, kind) = (Registry::builtin(), param("kind").unwrap_or_default());
+        let registry = Registry::builtin();
         let resource = registry.by_name(kind).filter(|resource| KINDS.contains(&&*resource.gvk.kind));
         let resource = resource.ok_or_else(|| {
             Status::bad_request(format!("the kind {kind:?} has no explanation; these have one: {}", KINDS.join(", ")))
@@ -109,7 +138,7 @@ impl Caller<'_> {
 
     async fn why(&self) -> Result<Explanation, Status> {
         let key = self.subject()?;
-        let members = self.check(MEMBERS).is_ok().then(|| self.server.member_health());
+        let members = self.members().await;
         let explain = |logs: &[Log]| self.look(members.as_ref(), logs, |sight| coracle_why::explain(sight, &key));
         let draft = explain(&[])?;
         if draft.wanted.is_empty() {

@@ -19,8 +19,10 @@ use super::request_body::WINDOW_BYTES;
 use super::stall::{Movement, Watched};
 use super::{Certified, Outside};
 use crate::http::HttpServer;
-use crate::peers::Network;
+use crate::keyring::{Credential, Holder};
 use crate::peers::credentials::{CONTROL, is_peer};
+use crate::peers::{Network, Transport};
+use crate::tls::{Authority, ServerCertificate};
 use crate::{Error, ErrorKind};
 
 /// How long a client may take for its TLS handshake.
@@ -53,7 +55,9 @@ pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, Error> {
 /// Where a connection leads: to the API server, or to the member behind it.
 #[derive(Clone, Debug)]
 pub(crate) struct Doors {
-    pub(crate) api: Arc<rustls::ServerConfig>,
+    pub(crate) certificate: Arc<ServerCertificate>,
+    /// A test suite's configuration, in place of the certificate.
+    pub(crate) stand_in: Option<Arc<rustls::ServerConfig>>,
     pub(crate) network: Option<Arc<Network>>,
 }
 
@@ -93,14 +97,19 @@ pub(crate) async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors:
 }
 
 /// Does the TLS handshake. For a peer's connection, also returns the peer network.
-async fn shake_hands(doors: Doors, stream: TcpStream) -> std::io::Result<(TlsStream<TcpStream>, Option<Arc<Network>>)> {
-    let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
+async fn shake_hands(
+    doors: Doors,
+    authority: &Authority,
+    stream: TcpStream,
+) -> std::io::Result<(TlsStream<Transport>, Option<Arc<Network>>)> {
+    let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), Transport::Left(stream)).await?;
+    let api = doors.stand_in.map_or_else(|| doors.certificate.config(authority), Ok);
     match doors.network.filter(|_| is_peer(&start.client_hello())) {
         Some(network) => {
             let config = Arc::clone(&network.credentials.server);
             Ok((start.into_stream(config).await?, Some(network)))
         }
-        None => Ok((start.into_stream(doors.api).await?, None)),
+        None => Ok((start.into_stream(api.map_err(std::io::Error::other)?).await?, None)),
     }
 }
 
@@ -113,7 +122,8 @@ async fn connection(
     let _ = stream.set_nodelay(true);
     let keepalive = TcpKeepalive::new().with_time(SILENCE).with_interval(ASK_EVERY);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
-    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, shake_hands(doors, stream));
+    let identity = server.api.keyring.identity();
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, shake_hands(doors, &identity.authority, stream));
     let stream = match handshake.await {
         Ok(Ok((stream, Some(network)))) => {
             // A member's other connections carry the traffic of pods, which could fill the reserve.
@@ -128,7 +138,9 @@ async fn connection(
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let user = certificate.and_then(|certificate| {
-        Some(Certified { user: crate::tls::user_of(certificate)?, expires: crate::tls::end_of(certificate)? })
+        let user = crate::tls::user_of(certificate)?;
+        let holder = Holder::User { name: user.name.clone(), signed_at: crate::tls::signed_at(certificate) };
+        Some((Certified { user, expires: crate::tls::end_of(certificate)? }, Credential::new(&identity, holder)))
     });
     let (movement, stall) = (Arc::new(Movement::default()), server.access.requests.limits().stall);
     let outside = Outside { movement: Arc::clone(&movement), from: from.ip() };
@@ -136,7 +148,8 @@ async fn connection(
     let service = hyper::service::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(outside.clone());
-        if let Some(user) = &user {
+        if let Some((user, credential)) = &user {
+            request.extensions_mut().insert(credential.clone());
             request.extensions_mut().insert(user.clone());
         }
         if let Some(reserved) = &reserved {

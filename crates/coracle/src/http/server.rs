@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_api::{Method, Request, Status, UserInfo};
 use coracle_apiserver::RequestInfo;
-use coracle_disk::{BackupPieces, BackupSource};
+use coracle_disk::BackupSource;
 use coracle_engine::Answer;
 use coracle_network::services::OpenPorts;
 use serde_json::{Value, json};
@@ -20,12 +20,13 @@ use crate::fault::{Effect, Fault, Subject};
 use crate::images::Images;
 use crate::inbox::Message;
 use crate::join::Gate;
+use crate::keyring::Credential;
 use crate::logs::LogStore;
 use crate::member_health::Origin;
 use crate::metrics::Metrics;
 use crate::replica::{Replica, stopping};
 use crate::supervisor::Supervisor;
-use crate::tls::Authority;
+use crate::transfer::Chunks;
 
 /// The annotation that causes a conflict.
 const CONFLICT_ANNOTATION: &str = "coracle.dev/conflict";
@@ -34,7 +35,8 @@ const CONFLICT_ANNOTATION: &str = "coracle.dev/conflict";
 #[derive(Debug)]
 pub(crate) struct Access {
     pub(crate) sessions: Sessions,
-    pub(crate) authority: Authority,
+    /// Whether a test suite has supplied the server's keys.
+    pub(crate) stands_in: bool,
     /// The bounds on requests.
     pub(crate) requests: PriorityLevels,
     /// Bounds the WebAssembly images in memory, which are too large for [`crate::Limits::body_bytes`].
@@ -53,12 +55,15 @@ pub(crate) struct HttpServer {
     pub(crate) supervisor: Arc<Supervisor>,
     pub(crate) access: Access,
     pub(crate) origin: Origin,
+    /// Without the identity, which can change.
     pub(crate) backup: BackupSource,
     pub(crate) images: Arc<Images>,
     pub(crate) logs: Arc<LogStore>,
     pub(crate) metrics: Arc<Metrics>,
     /// The faults of all clients, where administrators may inject them.
     pub(crate) faults: Option<Arc<Injector>>,
+    /// The key-value calls of the workers' pods.
+    pub(crate) keys_of_workers: crate::key_values::pods::Pods,
     /// The ports that the members of this process hold for Services.
     pub(crate) open_ports: Arc<OpenPorts>,
 }
@@ -70,26 +75,34 @@ impl HttpServer {
         crate::component::Reach { plane: Arc::clone(&self.api.data_plane), images: Arc::clone(&self.images) }
     }
 
-    /// Makes a join token as [`crate::join::create`] does, if another machine can join.
-    pub(crate) async fn join_token(&self, asked: &Value) -> Result<Value, Status> {
+    /// Makes a join token as [`crate::join::create`] does, if another machine can join. Its maker is the member whose token the client
+    /// has, or else this one.
+    pub(crate) async fn join_token(&self, client: Option<&Credential>, asked: &Value) -> Result<Value, Status> {
+        self.replica.check_is_full()?;
         if self.access.gate.is_none() {
             let message = "no other machine can join this cluster: it is in memory, or its members share a process";
             return Err(Status::bad_request(message));
         }
-        crate::join::create(&self.api, &self.access.authority.certificate, asked).await
+        let maker = client.and_then(|client| self.api.keyring.trust().member_of(client));
+        crate::join::create(&self.api, maker.unwrap_or(self.origin.id), asked).await
     }
 
     /// A backup of everything that was acknowledged before now, in pieces; sealed with the keys to the data, or with a passphrase.
-    pub(crate) async fn save(&self, passphrase: Option<String>) -> Result<BackupPieces, Status> {
+    /// `with_files` adds the imported images and the files of local volumes.
+    pub(crate) async fn save(&self, passphrase: Option<String>, with_files: bool) -> Result<Chunks, Status> {
+        self.replica.check_is_full()?;
         self.replica.read().await?;
+        // A restored member follows its state to newer keys, never to older ones.
+        let source = BackupSource { identity: self.api.keyring.identity().files(), ..self.backup.clone() };
         let (reply, state) = oneshot::channel();
         self.replica.brain.send(Message::State(reply)).await;
         let (view, place) = state.await.map_err(|_| stopping())?;
-        let (source, now) = (self.backup.clone(), self.replica.now().wall);
+        let files = with_files.then(|| (self.api.copies(), self.api.volumes(), view.clone()));
+        let now = self.replica.now().wall;
         let saved =
             tokio::task::spawn_blocking(move || crate::backup::save(&source, &view, place, now, passphrase.as_deref()));
         let saved = saved.await.map_err(|error| Status::internal(format!("the backup was not made: {error}")))?;
-        saved.map_err(|error| Status::bad_request(error.to_string()))
+        Ok(crate::backup::parts::stream(saved.map_err(|error| Status::bad_request(error.to_string()))?, files))
     }
 }
 

@@ -1,6 +1,7 @@
 //! The joining machine's side.
 
-use std::net::SocketAddr;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,15 +17,15 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::token::{JoinToken, ca_hash};
-use super::{Admission, Application, CA_PATH, JOIN_PATH};
+use super::{Admission, Application, CA_PATH, Grant, JOIN_PATH};
 use crate::identity::{Identity, certificate_in};
 use crate::member_file::MemberFile;
-use crate::peers::credentials::{self, member_key};
+use crate::peers::credentials::member_key;
 use crate::tls::{Authority, provider};
 use crate::{Error, ErrorKind, presence};
 
 /// How long the member that is asked may take.
-const CONNECT_WAIT: Duration = Duration::from_secs(10);
+const CONNECT_WAIT: Duration = Duration::from_secs(7);
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
 /// The longest answer: a list of a thousand members.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
@@ -47,9 +48,10 @@ impl JoinOptions {
     }
 
     /// Whether the token is for the cluster that a directory has a member of. A member needs no token to find the others again.
-    pub(crate) fn is_for(&self, directory: &DataDirectory) -> bool {
+    pub(crate) fn is_for(&self, directory: &DataDirectory, member: &MemberFile) -> bool {
         let Some(token) = JoinToken::parse(&self.token) else { return self.token.is_empty() };
-        Identity::certificate_of(directory).and_then(|own| ca_hash(&own)).is_some_and(|own| own == token.ca)
+        let of_worker = member.worker.as_ref().map(|certificates| certificates.authority.clone());
+        Identity::certificates_of(directory).chain(of_worker).filter_map(|own| ca_hash(&own)).any(|own| own == token.ca)
     }
 }
 
@@ -68,11 +70,12 @@ pub(crate) async fn join(
     let token = JoinToken::parse(&options.token).ok_or_else(not_a_token)?;
     let address = options.host_and_port();
     let authority = authority(address, &token).await?;
+    let request = rcgen::CertificateParams::default().serialize_request(&member_key(directory)?);
     let application = Application {
         credential: token.credential,
         name,
         addresses: presence::told_of(listening),
-        identity: credentials::identity(&member_key(directory)?),
+        request: request.and_then(|request| request.pem()).map_err(Error::certificate)?,
         worker: options.worker,
     };
     let body = serde_json::to_vec(&application).unwrap_or_default();
@@ -80,15 +83,23 @@ pub(crate) async fn join(
     let trusted = builder.map_err(|e| Error::tls(&e))?.with_root_certificates(authority.roots()?).with_no_client_auth();
     let answer = ask(address, trusted, Method::POST, JOIN_PATH, body).await?;
     let damaged = |source| Error::new(ErrorKind::Join, format!("{address} sent an invalid answer")).because(source);
-    let Admission { id, name, members, identity } = serde_json::from_slice(&answer).map_err(damaged)?;
-    if certificate_in(&identity) != Some(authority.certificate.as_str()) {
+    let Admission { id, name, members, grant } = serde_json::from_slice(&answer).map_err(damaged)?;
+    let (granting, worker) = match &grant {
+        Grant::Full(identity) => (certificate_in(identity), None),
+        Grant::Worker { certificates, .. } => (Some(certificates.authority.as_str()), Some(certificates.clone())),
+    };
+    if granting != Some(authority.certificate.as_str()) {
         return Err(Error::new(ErrorKind::Join, format!("{address} belongs to another cluster than the token")));
     }
-    let member_file = MemberFile::joined(id, name, members);
+    let mut member_file = MemberFile::joined(id, name, members);
+    member_file.worker = worker;
     member_file.write(directory)?;
     coracle_disk::prepare(directory, id, Life::New)?;
     // With it the directory is a member's.
-    Identity::restore(directory, &identity)?;
+    match grant {
+        Grant::Full(identity) => Identity::restore(directory, &identity)?,
+        Grant::Worker { pod_range, .. } => drop(Identity::kept_in(directory, pod_range)?),
+    }
     Ok(member_file)
 }
 
@@ -98,7 +109,7 @@ async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error>
     let certificate = ask(address, unverified, Method::GET, CA_PATH, Vec::new()).await?;
     let certificate = String::from_utf8_lossy(&certificate).into_owned();
     if ca_hash(&certificate).as_deref() == Some(token.ca.as_str()) {
-        return Ok(Authority { certificate, key: String::new() });
+        return Ok(Authority::without_key(certificate));
     }
     let message =
         format!("{address} is not the token's cluster: its certificate authority differs, so the token was not sent");
@@ -111,7 +122,12 @@ async fn ask(address: &str, tls: ClientConfig, method: Method, path: &str, body:
         Error::new(ErrorKind::Join, format!("cannot reach the cluster at {address}: {source}"))
     };
     let connecting = timeout(CONNECT_WAIT, TcpStream::connect(address)).await;
-    let stream = connecting.map_err(|_| unreachable(&"no answer in time"))?.map_err(|error| unreachable(&error))?;
+    let stream = connecting.unwrap_or_else(|_| Err(io::Error::other("no answer in time"))).map_err(|error| {
+        let from = presence::told_of((Ipv4Addr::UNSPECIFIED, 0).into());
+        let from = from.first().and_then(|own| own.strip_suffix(":0")).unwrap_or("this machine, which has no network");
+        let advice = "that machine must accept TCP connections at this port, or name another member";
+        Error::new(ErrorKind::Join, format!("cannot reach the cluster at {address} from {from}: {error}; {advice}"))
+    })?;
     let name = ServerName::try_from(NAME).map_err(|e| Error::tls(&e))?;
     let stream = timeout(CONNECT_WAIT, TlsConnector::from(Arc::new(tls)).connect(name, stream)).await;
     let stream = stream.map_err(|_| unreachable(&"no answer in time"))?.map_err(|error| unreachable(&error))?;

@@ -1,38 +1,33 @@
-//! Admits machines: checks the token, lists the new member, and sends it the cluster's credentials.
+//! Admits machines: checks the token, lists the new member, and sends it its credentials.
 
-use std::sync::Arc;
-
-use coracle_api::{Reason, Status};
+use coracle_api::resources::NODES;
+use coracle_api::{ObjectKey, Reason, Status};
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
-use coracle_store::View;
+use coracle_store::{Precondition, View};
+use rcgen::{CertificateSigningRequestParams, PublicKey};
 use tokio::sync::Semaphore;
 
-use super::{Admission, Application, token};
+use super::{Admission, Application, Grant, token};
 use crate::api_server::ApiServer;
-use crate::identity::Identity;
+use crate::member_file::WorkerCertificates;
+use crate::peers::credentials;
 use crate::replica::Replica;
 
 /// The most concurrent applications. Unauthenticated clients can send them.
 const APPLICATIONS_MAX: usize = 8;
 /// The attempts to add a member while other machines join.
 const TRIES: u32 = 20;
-/// The most addresses in an application.
-const ADDRESSES_MAX: usize = 16;
-/// The longest address, which may be a name.
-const ADDRESS_BYTES_MAX: usize = 300;
 
 /// Admits new members.
 #[derive(Debug)]
 pub(crate) struct Gate {
-    identity: Arc<Identity>,
     room: Semaphore,
 }
 
 impl Gate {
-    /// The gate of a cluster with this identity.
-    pub(crate) fn new(identity: Arc<Identity>) -> Self {
-        Self { identity, room: Semaphore::new(APPLICATIONS_MAX) }
+    pub(crate) fn new() -> Self {
+        Self { room: Semaphore::new(APPLICATIONS_MAX) }
     }
 
     /// Lets a machine in, or says why not.
@@ -42,52 +37,76 @@ impl Gate {
         let asked: Application =
             serde_json::from_slice(asked).map_err(|error| Status::bad_request(error.to_string()))?;
         // An invalid application must not spend a token.
-        check(&asked)?;
+        let key = check(&asked)?;
         api.replica.read().await?;
-        token::spend(api, &asked.credential).await?;
-        let record = list(&api.replica, &asked).await?;
+        // The keys of a later replacement must not go to the holder of an earlier token, neither here nor through the log.
+        let trust = api.keyring.trust();
+        token::spend(api, &asked.credential, asked.worker).await?;
+        let record = list(api, &asked, credentials::identity(&key), trust.no_newer_revocation()).await?;
         tracing::info!(member = record.id.0, name = record.name, "a machine joins the cluster");
-        Ok(Admission {
-            id: record.id,
-            name: record.name,
-            members: MemberRecord::all(&api.replica.view()),
-            identity: self.identity.files(),
-        })
+        let identity = &trust.identity;
+        let grant = if asked.worker {
+            let certificates = WorkerCertificates {
+                own: credentials::sign(record.id, &identity.peer_authority, &key).map_err(Status::internal)?,
+                peer_authority: identity.peer_authority.certificate.clone(),
+                authority: identity.authority.certificate.clone(),
+                short_name: identity.short_name(),
+            };
+            Grant::Worker { certificates, pod_range: identity.pod_range }
+        } else {
+            Grant::Full(identity.shared_files())
+        };
+        Ok(Admission { id: record.id, name: record.name, members: MemberRecord::all(&api.replica.view()), grant })
     }
 }
 
-fn check(asked: &Application) -> Result<(), Status> {
-    let identity = asked.identity.len() == 64 && asked.identity.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let addresses = asked.addresses.len() <= ADDRESSES_MAX
-        && asked.addresses.iter().all(|address| address.len() <= ADDRESS_BYTES_MAX);
-    if !identity || !addresses {
-        return Err(Status::bad_request("a joining member must send its key and its addresses"));
-    }
+/// The public key of a valid application.
+fn check(asked: &Application) -> Result<PublicKey, Status> {
+    crate::presence::check_addresses(&asked.addresses)?;
     if !coracle_api::selector::is_dns_subdomain(&asked.name) {
         return Err(Status::bad_request(format!("{:?} cannot be the name of a node", asked.name)));
     }
-    Ok(())
+    let request = CertificateSigningRequestParams::from_pem(&asked.request);
+    Ok(request.map_err(|error| Status::bad_request(format!("the machine's key is unusable: {error}")))?.public_key)
 }
 
 /// Adds the machine to the member list. A repeated application gets the same record.
-async fn list(replica: &Replica, asked: &Application) -> Result<MemberRecord, Status> {
+async fn list(
+    api: &ApiServer,
+    asked: &Application,
+    identity: String,
+    unrevoked: Precondition,
+) -> Result<MemberRecord, Status> {
+    let (replica, conflict) = (&*api.replica, |message| Status::failure(409, Some(Reason::Conflict), message));
     for _ in 0..TRIES {
+        if api.keyring.trust().no_newer_revocation() != unrevoked {
+            return Err(conflict("the cluster has revoked credentials meanwhile; try again"));
+        }
         let view = replica.view();
         let all = MemberRecord::all(&view);
-        let again = |record: &&MemberRecord| record.identity == asked.identity && record.wants != Wants::Removed;
+        let again = |record: &&MemberRecord| record.identity == identity && record.wants != Wants::Removed;
         if let Some(record) = all.iter().find(again) {
+            if record.wants.is_full() == asked.worker {
+                return Err(conflict("this machine has joined in another role; remove that member first"));
+            }
             return Ok(record.clone());
         }
         let id = MemberRecord::next_id(&view);
+        // A worker must not get the pods of a node that has no member, such as a fake one.
+        let is_taken = |name: &str| {
+            all.iter().any(|record| record.name == name && record.wants != Wants::Removed)
+                || (asked.worker && view.object(&ObjectKey::new(NODES, "", name)).is_some())
+        };
         let record = MemberRecord {
             id,
-            name: free_name(&all, &asked.name, id),
+            name: free_name(&asked.name, id, is_taken),
             addresses: asked.addresses.clone(),
             wants: if asked.worker { Wants::Worker } else { Wants::Auto },
-            identity: asked.identity.clone(),
+            identity: identity.clone(),
         };
         let full = || Status::failure(403, Some(Reason::Forbidden), "the cluster has the maximum number of members");
-        let transaction = record.create(&view).ok_or_else(full)?;
+        let mut transaction = record.create(&view).ok_or_else(full)?;
+        transaction.preconditions.push(unrevoked.clone());
         if replica.propose(transaction).await?.is_ok() {
             return Ok(record);
         }
@@ -104,9 +123,12 @@ async fn newer(replica: &Replica, before: &View) {
 }
 
 /// The name that is asked for; with the member's id where another has it, as when several share a machine.
-fn free_name(members: &[MemberRecord], asked: &str, id: MemberId) -> String {
-    let taken = |record: &MemberRecord| record.name == asked && record.wants != Wants::Removed;
-    if members.iter().any(taken) { format!("{asked}-{}", id.0) } else { asked.to_owned() }
+fn free_name(asked: &str, id: MemberId, is_taken: impl Fn(&str) -> bool) -> String {
+    let mut name = asked.to_owned();
+    while is_taken(&name) {
+        name = format!("{name}-{}", id.0);
+    }
+    name
 }
 
 #[cfg(test)]
@@ -115,16 +137,7 @@ mod tests {
 
     #[test]
     fn members_that_share_a_machine_have_names_of_their_own() {
-        let first = MemberRecord {
-            id: MemberId(1),
-            name: "laptop".into(),
-            addresses: Vec::new(),
-            wants: Wants::Auto,
-            identity: String::new(),
-        };
-        assert_eq!(free_name(std::slice::from_ref(&first), "laptop", MemberId(2)), "laptop-2");
-        assert_eq!(free_name(std::slice::from_ref(&first), "desk", MemberId(2)), "desk");
-        let gone = MemberRecord { wants: Wants::Removed, ..first };
-        assert_eq!(free_name(&[gone], "laptop", MemberId(2)), "laptop");
+        let free = |asked, id| free_name(asked, MemberId(id), |name| ["laptop", "laptop-4"].contains(&name));
+        assert_eq!([free("desk", 3), free("laptop", 3), free("laptop", 4)], ["desk", "laptop-3", "laptop-4-4"]);
     }
 }

@@ -11,6 +11,8 @@ use base64::engine::general_purpose::STANDARD;
 use coracle_api::resources::SECRETS;
 use coracle_api::{Method, Object, ObjectKey, Reason, Request, Status, UserInfo};
 use coracle_base::Timestamp;
+use coracle_engine::{MemberRecord, Wants};
+use coracle_raft::MemberId;
 use coracle_store::View;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -26,8 +28,14 @@ const PREFIX: &str = "bootstrap-token-";
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 /// The use that makes a token one of these.
 const USE: &str = "usage-coracle-join";
+/// The same for a token that admits only workers.
+const WORKER_USE: &str = "usage-coracle-join-worker";
 /// How often it may still be used, where that is bounded.
 const LEFT: &str = "coracle-uses-left";
+/// The member that made it, and the hash of the cluster's authority then. The token ends with either.
+/// A thief could write the next generation's number into a Secret, but cannot know the next hash.
+const MAKER: &str = "coracle-member";
+const AUTHORITY: &str = "coracle-authority";
 const ID_CHARS: usize = 6;
 const SECRET_CHARS: usize = 16;
 /// How many tokens there are at most, and how long they live.
@@ -62,8 +70,8 @@ pub(crate) fn ca_hash(certificate: &str) -> Option<String> {
     Some(fingerprint(&der))
 }
 
-/// Makes a token: `ttlSeconds`, and where they are bounded `uses`; `description` is for people.
-pub(crate) async fn create(api: &ApiServer, ca_certificate: &str, asked: &Value) -> Result<Value, Status> {
+/// Makes a token: `ttlSeconds`, and where they are bounded `uses`; `worker` admits only workers; `description` is for people.
+pub(crate) async fn create(api: &ApiServer, maker: MemberId, asked: &Value) -> Result<Value, Status> {
     let life = asked["ttlSeconds"].as_u64().map_or(Duration::from_hours(24), Duration::from_secs);
     if life.is_zero() || life > LIFE_MAX {
         return Err(Status::bad_request(format!("a token must be valid for 1 to {} seconds", LIFE_MAX.as_secs())));
@@ -83,8 +91,16 @@ pub(crate) async fn create(api: &ApiServer, ca_certificate: &str, asked: &Value)
     let random = random_token().map_err(|error| Status::internal(error.to_string()))?;
     let (id, secret) = (&random[..ID_CHARS], &random[ID_CHARS..ID_CHARS + SECRET_CHARS]);
     let expires = (api.replica.now().wall + life).rfc3339();
+    let identity = api.keyring.identity();
+    let ca = ca_hash(&identity.authority.certificate).ok_or_else(|| Status::internal("the authority has no hash"))?;
+    let usage = match asked["worker"] {
+        Value::Bool(true) => WORKER_USE,
+        Value::Bool(false) | Value::Null => USE,
+        _ => return Err(Status::bad_request("`worker` must be true or false")),
+    };
     let mut data = json!({
-        "token-id": id, "token-secret": secret, "expiration": expires, USE: "true",
+        MAKER: maker.0.to_string(), AUTHORITY: ca,
+        "token-id": id, "token-secret": secret, "expiration": expires, usage: "true",
         "description": asked["description"].as_str().unwrap_or("made by `coracle token create`"),
     });
     if let Some(uses) = uses {
@@ -95,7 +111,6 @@ pub(crate) async fn create(api: &ApiServer, ca_certificate: &str, asked: &Value)
         "metadata": {"name": format!("{PREFIX}{id}"), "namespace": NAMESPACE},
     });
     ask(api, Request::new(Method::Post, path(""), admin()).json(secret_object)).await?;
-    let ca = ca_hash(ca_certificate).ok_or_else(|| Status::internal("the authority has no hash"))?;
     Ok(json!({ "id": id, "token": format!("{VERSION}{ca}::{id}.{secret}"), "expires": expires }))
 }
 
@@ -103,11 +118,12 @@ pub(crate) async fn create(api: &ApiServer, ca_certificate: &str, asked: &Value)
 pub(crate) fn list(api: &ApiServer) -> Value {
     let view = api.replica.view();
     let now = api.replica.now().wall;
-    let tokens = tokens(&view).map(|token| {
+    let tokens = tokens(&view).filter(|token| !is_revoked(api, &view, token)).map(|token| {
         let expires = field(&token, "expiration");
         json!({
             "id": field(&token, "token-id"), "expires": expires, "expired": is_over(&expires, now),
             "description": field(&token, "description"), "usesLeft": field(&token, LEFT).parse::<u64>().ok(),
+            "worker": field(&token, USE) != "true",
         })
     });
     json!({ "tokens": tokens.collect::<Vec<_>>() })
@@ -127,10 +143,13 @@ pub(crate) async fn revoke(api: &ApiServer, id: &str) -> Result<(), Status> {
 }
 
 /// Checks a credential and counts one use.
-pub(super) async fn spend(api: &ApiServer, credential: &str) -> Result<(), Status> {
+pub(super) async fn spend(api: &ApiServer, credential: &str, is_worker: bool) -> Result<(), Status> {
     for _ in 0..TRIES {
         let view = api.replica.view();
-        let mut token = check(&view, credential, api.replica.now().wall)?;
+        let mut token = check(api, &view, credential)?;
+        if !is_worker && field(&token, USE) != "true" {
+            return Err(refused("it admits only workers, so join with --worker"));
+        }
         let Ok(left) = field(&token, LEFT).parse::<u64>() else { return Ok(()) };
         token["data"][LEFT] = STANDARD.encode((left - 1).to_string()).into();
         let name = token["metadata"]["name"].as_str().unwrap_or_default().to_owned();
@@ -146,18 +165,18 @@ pub(super) async fn spend(api: &ApiServer, credential: &str) -> Result<(), Statu
 }
 
 /// The token's Secret, if the token is valid.
-fn check(view: &View, credential: &str, now: Timestamp) -> Result<Value, Status> {
+fn check(api: &ApiServer, view: &View, credential: &str) -> Result<Value, Status> {
     let (id, secret) = credential.split_once('.').unwrap_or_default();
     let key = ObjectKey::new(SECRETS, NAMESPACE, &format!("{PREFIX}{id}"));
     let unknown = || refused("it is unknown: it is mistyped, was revoked, or expired long ago");
     let object = view.object(&key).ok_or_else(unknown)?;
-    let token = secret_of(object).ok_or_else(unknown)?;
+    let token = secret_of(object).filter(|token| !is_revoked(api, view, token)).ok_or_else(unknown)?;
     // Digests are compared, so that the time it takes says nothing about the secret.
     if fingerprint(field(&token, "token-secret").as_bytes()) != fingerprint(secret.as_bytes()) {
         return Err(unknown());
     }
     let expires = field(&token, "expiration");
-    if is_over(&expires, now) {
+    if is_over(&expires, api.replica.now().wall) {
         return Err(refused(&format!("it expired at {expires}")));
     }
     if field(&token, LEFT) == "0" {
@@ -183,7 +202,7 @@ fn secret_of(object: &Object) -> Option<Value> {
     let resource = coracle_api::registry::Registry::builtin();
     let resource = resource.by_group_resource(&SECRETS)?;
     let value = object.value(Some(&resource.gvk));
-    (value["type"] == TYPE && field(&value, USE) == "true").then_some(value)
+    (value["type"] == TYPE && [USE, WORKER_USE].iter().any(|usage| field(&value, usage) == "true")).then_some(value)
 }
 
 fn field(token: &Value, name: &str) -> String {
@@ -196,11 +215,18 @@ fn is_over(expires: &str, now: Timestamp) -> bool {
     Timestamp::parse(expires).map_or(true, |expires| expires <= now)
 }
 
-/// Removes expired tokens.
-async fn sweep(api: &ApiServer) {
+/// Whether the token's maker was removed, or the keys were replaced since. So a revocation does not wait for the Secret's deletion.
+fn is_revoked(api: &ApiServer, view: &View, token: &Value) -> bool {
+    let (identity, maker) = (api.keyring.identity(), MemberId(field(token, MAKER).parse().unwrap_or(0)));
+    (identity.generation() > 0 && ca_hash(&identity.authority.certificate) != Some(field(token, AUTHORITY)))
+        || MemberRecord::find(view, maker).is_some_and(|maker| maker.wants == Wants::Removed)
+}
+
+/// Removes expired and revoked tokens.
+pub(crate) async fn sweep(api: &ApiServer) {
     let now = api.replica.now().wall;
     let expired: Vec<String> = tokens(&api.replica.view())
-        .filter(|token| is_over(&field(token, "expiration"), now))
+        .filter(|token| is_over(&field(token, "expiration"), now) || is_revoked(api, &api.replica.view(), token))
         .filter_map(|token| Some(token["metadata"]["name"].as_str()?.to_owned()))
         .collect();
     for name in expired {

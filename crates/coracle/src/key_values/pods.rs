@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_api::outgoing::KEY_VALUE_SERVER;
+use coracle_engine::worker::Call;
 use coracle_key_value::{Bucket, scope_of};
 use coracle_network::DataPlane;
 use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
@@ -76,18 +77,35 @@ impl Pods {
         Ok(Arc::clone(pods.entry(uid.clone()).or_insert(Arc::new(pod))))
     }
 
+    fn bucket(&self, view: &View, (uid, name): (&Uid, &str)) -> Result<Bucket, KeyValueError> {
+        Ok(Bucket::of_pod(view, uid, name)?.in_scope(&self.pod(view, uid)?.scope))
+    }
+
+    /// Answers a pod's call from the replicated store.
+    pub(crate) async fn answer_from_store(
+        &self,
+        (uid, name): (&Uid, &str),
+        call: &KeyValueCall,
+    ) -> Result<KeyValueAnswer, KeyValueError> {
+        if self.store.replica.is_worker {
+            coracle_key_value::check(call, coracle_key_value::VALUE_BYTES_MAX)?;
+            let call = Call::KeyValue(uid.clone(), name.to_owned(), call.clone());
+            return self.store.replica.call(call).await.map_err(super::unanswered)?;
+        }
+        super::answer(&self.store, &|view| self.bucket(view, (uid, name)), call).await
+    }
+
     /// Answers a pod's call. `warn` gets the message of an Event if the pod's server fails.
     pub(crate) async fn answer(
         &self,
         plane: &Arc<DataPlane>,
-        (uid, bucket): (&Uid, &str),
+        (uid, name): (&Uid, &str),
         call: &KeyValueCall,
         warn: impl FnOnce(String),
     ) -> Result<KeyValueAnswer, KeyValueError> {
-        let find = |view: &View| Ok(Bucket::of_pod(view, uid, bucket)?.in_scope(&self.pod(view, uid)?.scope));
-        let bucket = super::bucket_of(&self.store, &find).await?;
+        let bucket = super::bucket_of(&self.store, &|view| self.bucket(view, (uid, name))).await?;
         let pod = self.pod(&self.store.replica.view(), uid)?;
-        let Some(secret) = &pod.secret else { return super::answer(&self.store, &find, call).await };
+        let Some(secret) = &pod.secret else { return self.answer_from_store((uid, name), call).await };
         #[cfg(feature = "redis")]
         let answered = pod.server.answer((plane, uid, secret), &bucket, call).await;
         #[cfg(not(feature = "redis"))]

@@ -201,7 +201,7 @@ impl Guests {
             let volume = docker.volume_of(&sandbox, &mount.volume).await?;
             mount.read_only |= volume.read_only;
             let (expects, protected) = (volume.expects, volume.protected);
-            let source = VolumeSource::HostPath { path: text_of(volume.path)?, expects, protected };
+            let source = VolumeSource::HostPath { path: text_of(volume.path)?, expects, protected, fs_group: None };
             wasm.command(RuntimeCommand::WriteVolume { pod: uid.clone(), volume: mount.volume.clone(), source });
         }
         Ok(())

@@ -122,7 +122,9 @@ impl RuntimeHost for Host {
 
     fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
         let view = self.data_plane().map_err(|error| error.0)?.views.borrow().clone();
-        coracle_apiserver::rbac::check_imports(&self.options, &view, pod, interfaces)
+        let mut open = interfaces.to_vec();
+        open.retain(|interface| !coracle_engine::worker::is_granted(&view, pod, interface));
+        coracle_apiserver::rbac::check_imports(&self.options, &view, pod, &open)
     }
 
     fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {

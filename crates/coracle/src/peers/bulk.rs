@@ -1,8 +1,8 @@
 //! Separate connections for traffic that would delay the control connection: snapshots, requests for remote pods, connections to
 //! pods, calls of their exports, and status queries.
 //!
-//! The protocol is HTTP/1.1, so that requests pass unchanged. The peer is an authenticated member, so the receiver
-//! trusts the user that it names.
+//! The protocol is HTTP/1.1, so that requests pass unchanged. The receiver trusts the user that a full member names.
+//! A worker gets only connections to pods and to the API server, and the routes of [`workers`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,6 +15,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use coracle_api::{Status, Uid, UserInfo};
 use coracle_apiserver::NodeUsage;
+use coracle_engine::worker::may_dial;
 use coracle_network::carry::both_ways;
 use coracle_network::dialer::{self, PodPort, Protocol, WhileEnding};
 use coracle_network::{Ending, Unanswered};
@@ -29,19 +30,22 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
+use tokio_util::compat::TokioAsyncReadCompatExt as _;
+use tokio_util::io::StreamReader;
+use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
 use super::credentials::BULK;
-use super::network::{Accepted, Network, late};
+use super::network::{Accepted, Network, UNBROKEN, late};
 use super::passage::{self, Passage};
 use super::revocable::Revocable;
 use super::roster::Verdict;
 use super::snapshot::{PIECE_BYTES, StateId};
-use super::{MemberReport, SentSnapshot};
+use super::{MemberReport, SentSnapshot, workers};
 use crate::http::HttpServer;
 use crate::http::fair::StreamPermit;
 use crate::http::request_body::RequestBody;
-use crate::http::{Trusted, body as http_body_of};
+use crate::http::{PassedOn, Trusted, body as http_body_of};
 
 /// The header with the user of a forwarded request.
 const USER: &str = "coracle-user";
@@ -53,10 +57,14 @@ const TRIES: u32 = 10;
 const RETRY: Duration = Duration::from_millis(500);
 /// Bodies of the own routes, other than pieces.
 const BODY_BYTES_MAX: usize = 1 << 20;
+/// The body of a request for a connection, or for the addresses of a thousand members.
+const QUESTION_BYTES_MAX: usize = 8 << 10;
 /// The largest usage report of a member. 10,000 containers take less than 2 MiB.
 const USAGE_BYTES_MAX: usize = 8 << 20;
 /// The largest answer to a call. The answering member applies a lower bound.
-const REPLY_BYTES_MAX: usize = 2 << 20;
+const REPLY_BYTES_MAX: usize = 4 << 20;
+/// The longest version that a member reports.
+const VERSION_CHARS_MAX: usize = 40;
 /// The protocol that a connection to a pod turns into: [`passage`].
 const PASSAGE: &str = "coracle-passage";
 
@@ -98,7 +106,7 @@ struct Dial {
 
 impl Network {
     /// A connection for one request after another.
-    async fn bulk(&self, to: MemberId) -> io::Result<SendRequest<Body>> {
+    pub(super) async fn bulk(&self, to: MemberId) -> io::Result<SendRequest<Body>> {
         let stream = Revocable::new(self.connect(to, BULK).await?, to, &self.roster);
         let (sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
@@ -115,9 +123,13 @@ impl Network {
             let mut sender = self.bulk(to).await.ok()?;
             let response = sender.send_request(request(Method::GET, "/status", Body::empty())).await.ok()?;
             let bytes = whole(response.into_body()).await.ok()?;
-            serde_json::from_slice(&bytes).ok()
+            serde_json::from_slice::<MemberReport>(&bytes).ok()
         };
-        timeout(super::STATUS_WAIT, asked).await.ok()?
+        let mut report = timeout(super::STATUS_WAIT, asked).await.ok()??;
+        // Commands print the version, and decide by the status.
+        report.version = report.version.chars().filter(char::is_ascii_graphic).take(VERSION_CHARS_MAX).collect();
+        report.status = report.status.filter(|_| self.roster.is_full(to));
+        Some(report)
     }
 
     /// Asks a reachable member for the addresses of other members. Empty if it does not answer.
@@ -137,7 +149,9 @@ impl Network {
         if self.is_silent(of) {
             return Vec::new();
         }
-        self.measured(of, "/usage").await.unwrap_or_default()
+        let mut usages: Vec<NodeUsage> = self.measured(of, "/usage").await.unwrap_or_default();
+        usages.retain(|usage| self.roster.is_full(of) || usage.node == self.roster.name(of));
+        usages
     }
 
     /// A member's measurements at a path; `None` when it does not answer.
@@ -197,12 +211,40 @@ impl Network {
     /// A connection to a port of a pod that a node of another member runs.
     pub(crate) async fn dial(&self, to: MemberId, target: &PodPort) -> Result<ByteStream, OpenError> {
         let PodPort { node, pod, port, protocol, while_ending, from } = target.clone();
-        let failed = |error: &dyn std::fmt::Display| OpenError(format!("node {node:?} is not reachable: {error}"));
-        let dial = Dial { node: node.clone(), pod: pod.to_string(), port, protocol, while_ending, from };
+        let dial = Dial { node, pod: pod.to_string(), port, protocol, while_ending, from };
+        self.open(to, "/dial", serde_json::to_vec(&dial).unwrap_or_default()).await
+    }
+
+    /// A connection of a worker's pod to the API server of a full member. The pod's TLS ends there.
+    pub(crate) async fn dial_api_server(&self) -> Result<ByteStream, OpenError> {
+        let member = self.upstream().await.map_err(|why| OpenError(format!("connection refused: {why}")))?;
+        self.open(member, workers::API, Vec::new()).await
+    }
+
+    /// The stream of this worker's objects from a full member.
+    pub(crate) async fn feed(
+        &self,
+        from: MemberId,
+        asked: Vec<u8>,
+    ) -> io::Result<impl tokio::io::AsyncRead + Unpin + use<>> {
+        let mut sender = self.bulk(from).await?;
+        let response = sender.send_request(request(Method::POST, workers::FEED, asked.into())).await;
+        let (head, body) = response.map_err(io::Error::other)?.into_parts();
+        if !head.status.is_success() {
+            let refusal = coracle_api::Response::text(head.status.as_u16(), whole(body).await?).failure();
+            return Err(io::Error::other(refusal.map(|status| status.message).unwrap_or_default()));
+        }
+        Ok(StreamReader::new(Connected { _sender: sender, body }.map_err(io::Error::other).into_data_stream()))
+    }
+
+    /// Asks for a connection that turns into a [`passage`].
+    async fn open(&self, to: MemberId, path: &str, body: Vec<u8>) -> Result<ByteStream, OpenError> {
+        let failed = |error: &dyn std::fmt::Display| {
+            OpenError(format!("node {:?} is not reachable: {error}", self.roster.name(to)))
+        };
         let dialing = async {
             let mut sender = self.bulk(to).await.map_err(|error| failed(&error))?;
-            let body = serde_json::to_vec(&dial).unwrap_or_default();
-            let mut request = request(Method::POST, "/dial", Body::from(body));
+            let mut request = request(Method::POST, path, Body::from(body));
             request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             request.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
             let mut response = sender.send_request(request).await.map_err(|error| failed(&error))?;
@@ -217,7 +259,7 @@ impl Network {
     }
 
     /// Sends an encoded call, once. The pod's member bounds the call's time, so this waits for as long as that member is heard.
-    pub(crate) async fn call(&self, to: MemberId, call: Bytes) -> Result<Bytes, Unanswered> {
+    pub(crate) async fn call(&self, to: MemberId, path: &str, call: Bytes) -> Result<Bytes, Unanswered> {
         let not_sent = |error: &dyn std::fmt::Display| Unanswered::NotSent(error.to_string());
         let lost = |error: &dyn std::fmt::Display| Unanswered::Lost(error.to_string());
         if self.is_silent(to) {
@@ -234,7 +276,7 @@ impl Network {
             None => self.bulk(to).await.map_err(|error| not_sent(&error))?,
         };
         let exchange = async {
-            let sent = sender.try_send_request(request(Method::POST, "/call", Body::from(call))).await;
+            let sent = sender.try_send_request(request(Method::POST, path, Body::from(call))).await;
             let response = sent.map_err(|mut error| match error.take_message() {
                 Some(_) => not_sent(&error.into_error()),
                 None => lost(&error.into_error()),
@@ -285,14 +327,22 @@ impl Network {
         *request.method_mut() = parts.method.clone();
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         *request.uri_mut() = path.parse().map_err(|_| Status::bad_request("the path is not valid"))?;
-        request.headers_mut().clone_from(&parts.headers);
+        let is_trusted = self.roster.is_full(to);
+        *request.headers_mut() = if is_trusted { parts.headers.clone() } else { of_stream(&parts.headers) };
         // This member has checked the credentials, and the body gets new framing.
         for name in [header::AUTHORIZATION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING] {
             request.headers_mut().remove(name);
         }
         request.headers_mut().insert(header::HOST, HeaderValue::from_static("kubernetes"));
-        request.headers_mut().insert(USER, passed_user(user)?);
+        // A worker sees no roles, and this member has authorized the request.
+        let authorized = UserInfo::admin("system:coracle:members");
+        request.headers_mut().insert(USER, passed_user(if is_trusted { user } else { &authorized })?);
         let mut response = sender.send_request(request).await.map_err(|error| unreachable(&error))?;
+        if !is_trusted {
+            let kind = if response.status().is_success() { "text/plain" } else { "application/json" };
+            *response.headers_mut() = of_stream(response.headers());
+            response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+        }
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let there = hyper::upgrade::on(&mut response);
             if let Some(here) = upgrade {
@@ -318,6 +368,20 @@ impl Network {
         let connected = Connected { _sender: sender, body };
         Ok(Response::from_parts(head, Body::new(connected)))
     }
+}
+
+/// The headers that logs and sessions need. A worker reads no others of a client, and cannot redirect it or set its cookies.
+fn of_stream(headers: &http::HeaderMap) -> http::HeaderMap {
+    let is_needed = |name: &str| {
+        matches!(name, "connection" | "upgrade")
+            || name.starts_with("sec-websocket-")
+            || name.contains("-stream-protocol-version")
+    };
+    headers
+        .iter()
+        .filter(|(name, _)| is_needed(name.as_str()))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect()
 }
 
 /// The body of an answer, and the connection that it comes over.
@@ -346,7 +410,7 @@ impl http_body::Body for Connected {
     }
 }
 
-fn request(method: Method, path: &str, body: Body) -> Request<Body> {
+pub(super) fn request(method: Method, path: &str, body: Body) -> Request<Body> {
     let mut request = Request::new(body);
     *request.method_mut() = method;
     *request.uri_mut() = path.parse().unwrap_or_default();
@@ -427,32 +491,28 @@ type Answered = Result<Response<Body>, (StatusCode, String)>;
 
 async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Body>) -> Answered {
     let server = network.server().ok_or((StatusCode::SERVICE_UNAVAILABLE, "it is starting".to_owned()))?;
+    if !network.roster.is_full(from) {
+        return Box::pin(answer_worker(network, &server, from, request)).await;
+    }
     if let Some(user) = request.headers_mut().remove(USER) {
         let user = user_of(&user).ok_or_else(|| bad("the request's user is invalid"))?;
         request.extensions_mut().insert(Trusted(user));
+        request.extensions_mut().insert(PassedOn);
         let router = crate::http::router(server);
         return Ok(router.oneshot(request).await.unwrap_or_else(|never| match never {}));
     }
     match (request.method().clone(), request.uri().path()) {
         (Method::GET, "/status") => {
-            let status = server
-                .replica
-                .status()
-                .await
-                .ok_or_else(|| (StatusCode::SERVICE_UNAVAILABLE, "it is stopping".to_owned()))?;
+            let status = server.replica.status().await;
+            if status.is_none() && !network.is_worker() {
+                return Err((StatusCode::SERVICE_UNAVAILABLE, "it is stopping".to_owned()));
+            }
             let wall = Some(server.replica.now().wall);
             Ok(json(&MemberReport { status, version: env!("CARGO_PKG_VERSION").into(), wall }))
         }
         (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),
         (Method::GET, "/traffic") => Ok(json(&server.api.data_plane.traffic.report())),
-        (Method::POST, "/whereabouts") => {
-            let body = read_body(&server, request.into_body(), BODY_BYTES_MAX).await?;
-            let asked: Vec<MemberId> = serde_json::from_slice(&body).map_err(bad)?;
-            // The address of an unreachable member would mislead the asking peer.
-            let reached = asked.into_iter().filter(|member| network.reaches(*member));
-            let found: Vec<_> = reached.map(|member| (member, network.roster.addresses(member))).collect();
-            Ok(json(&found))
-        }
+        (Method::POST, "/whereabouts") => whereabouts(network, request).await,
         (Method::PUT, "/state") => {
             let head = request.headers().get("coracle-piece").and_then(|value| value.to_str().ok()).unwrap_or_default();
             let Piece { state, offset } = serde_json::from_str(head).map_err(bad)?;
@@ -485,32 +545,87 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             let body = read_body(&server, request.into_body(), remote::CALL_BYTES_MAX).await?;
             Ok(Response::new(Body::from(remote::answer(&server.reach(), &body).await)))
         }
-        (Method::POST, "/dial") => {
-            let upgrade = request.extensions_mut().remove::<OnUpgrade>().ok_or_else(|| bad("no upgrade"))?;
-            if request.headers().get(header::UPGRADE).is_none_or(|protocol| protocol != PASSAGE) {
-                return Err(bad(format!("the only protocol to a pod is {PASSAGE}")));
-            }
-            let body = read_body(&server, request.into_body(), BODY_BYTES_MAX).await?;
-            let Dial { node, pod, port, protocol, while_ending, from: client } =
-                serde_json::from_slice(&body).map_err(bad)?;
-            let target = PodPort { node, pod: Uid::from(pod.as_str()), port, protocol, while_ending, from: client };
-            let opened = dialer::dial_pod_here(&server.api.data_plane, &target).await;
-            let stream = opened.map_err(|error| (StatusCode::BAD_GATEWAY, error.0))?;
-            tokio::spawn(async move {
-                if let Ok(upgraded) = upgrade.await
-                    && let Err(error) = passage::carry(TokioIo::new(upgraded), stream).await
-                {
-                    tracing::debug!(member = from.0, %error, "a connection to a pod broke");
-                }
-            });
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-            response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
-            Ok(response)
-        }
+        (Method::POST, "/dial") => dial(network, &server, from, request).await,
         _ => Err((StatusCode::NOT_FOUND, "unknown request between members".to_owned())),
     }
+}
+
+/// The only routes that a worker's certificate opens.
+async fn answer_worker(
+    network: &Network,
+    server: &Arc<HttpServer>,
+    from: MemberId,
+    mut request: Request<Body>,
+) -> Answered {
+    match request.uri().path() {
+        "/dial" => dial(network, server, from, request).await,
+        _ if network.is_worker() => Err((StatusCode::FORBIDDEN, workers::refused().message)),
+        "/whereabouts" => whereabouts(network, request).await,
+        workers::API => {
+            let upgrade = upgrade_of(&mut request)?;
+            let socket = tokio::net::TcpStream::connect(&server.api.options.advertise).await.map_err(failed)?;
+            socket.set_nodelay(true).map_err(failed)?;
+            Ok(switch(upgrade, Box::pin(socket.compat())))
+        }
+        _ => {
+            let replace_feed = || {
+                let end = CancellationToken::new();
+                network.feeds.lock().expect(UNBROKEN).insert(from, end.clone().drop_guard());
+                end
+            };
+            let answer = workers::answer(server, (from, &network.roster.name(from)), request, replace_feed).await;
+            Ok(answer.map_or_else(|status| http_body_of::plain(status.into()), Response::new))
+        }
+    }
+}
+
+async fn whereabouts(network: &Network, request: Request<Body>) -> Answered {
+    let asked: std::collections::BTreeSet<MemberId> = question(request).await?;
+    // The address of an unreachable member would mislead the asking peer.
+    let reached = asked.into_iter().filter(|member| network.reaches(*member));
+    Ok(json(&reached.map(|member| (member, network.roster.addresses(member))).collect::<Vec<_>>()))
+}
+
+async fn dial(network: &Network, server: &HttpServer, member: MemberId, mut request: Request<Body>) -> Answered {
+    let upgrade = upgrade_of(&mut request)?;
+    let Dial { node, pod, port, protocol, while_ending, from } = question(request).await?;
+    let target = PodPort { node, pod: Uid::from(pod.as_str()), port, protocol, while_ending, from };
+    if !network.roster.is_full(member) && !may_dial(&server.replica.local_view(), (&target.pod, port), from) {
+        return Err((
+            StatusCode::FORBIDDEN,
+            "connection refused: the pod is gone, or the port is closed to workers".into(),
+        ));
+    }
+    let opened = dialer::dial_pod_here(&server.api.data_plane, &target).await;
+    Ok(switch(upgrade, opened.map_err(|error| (StatusCode::BAD_GATEWAY, error.0))?))
+}
+
+/// A small body that a worker may send too. It takes nothing of the full members' budget for bodies.
+async fn question<T: serde::de::DeserializeOwned>(request: Request<Body>) -> Result<T, (StatusCode, String)> {
+    let body = timeout(HEAD_WAIT, axum::body::to_bytes(request.into_body(), QUESTION_BYTES_MAX)).await;
+    serde_json::from_slice(&body.map_err(bad)?.map_err(bad)?).map_err(bad)
+}
+
+fn upgrade_of(request: &mut Request<Body>) -> Result<OnUpgrade, (StatusCode, String)> {
+    let is_passage = request.headers().get(header::UPGRADE).is_some_and(|protocol| protocol == PASSAGE);
+    let upgrade = request.extensions_mut().remove().filter(|_| is_passage);
+    upgrade.ok_or_else(|| bad(format!("the request must upgrade to {PASSAGE}")))
+}
+
+/// Turns a request's connection into a [`passage`] to a stream.
+fn switch(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
+    tokio::spawn(async move {
+        if let Ok(upgraded) = upgrade.await
+            && let Err(error) = passage::carry(TokioIo::new(upgraded), stream).await
+        {
+            tracing::debug!(%error, "a connection of another member's client broke");
+        }
+    });
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(PASSAGE));
+    response
 }
 
 async fn read_body(server: &HttpServer, body: Body, limit: usize) -> Result<Bytes, (StatusCode, String)> {

@@ -7,19 +7,21 @@ use std::sync::Arc;
 
 use coracle_disk::DataDirectory;
 use coracle_raft::MemberId;
-use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, SanType};
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, PublicKeyData, SanType};
 use rustls::CipherSuite;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{ClientHello, WebPkiClientVerifier};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::SingleCertAndKey;
 
+use crate::member_file::WorkerCertificates;
 use crate::tls::{self, Authority, provider};
 use crate::{Error, ErrorKind};
 
-/// The protocols of the two connections that a pair of members has.
+/// The protocols between members: for Raft's messages, for requests, and for a connection that carries one of the others.
 pub(crate) const CONTROL: &[u8] = b"coracle-control/1";
 pub(crate) const BULK: &[u8] = b"coracle-bulk/1";
+pub(crate) const PATH: &[u8] = b"coracle-path/1";
 /// Where members have their names.
 const DOMAIN: &str = "members.coracle.internal";
 /// The days of a member's certificate. The roster revokes it, so an earlier end would only lock out a member whose clock is wrong.
@@ -29,10 +31,13 @@ const DAYS: i64 = 200 * 365;
 pub(crate) struct Credentials {
     id: MemberId,
     key: KeyPair,
+    /// Whether the member lacks the key of the authority.
+    pub(super) is_worker: bool,
     /// The configuration for inbound connections.
     pub(crate) server: Arc<rustls::ServerConfig>,
     control: Arc<rustls::ClientConfig>,
     bulk: Arc<rustls::ClientConfig>,
+    path: Arc<rustls::ClientConfig>,
 }
 
 impl fmt::Debug for Credentials {
@@ -48,15 +53,23 @@ pub(crate) fn member_key(directory: &DataDirectory) -> Result<KeyPair, Error> {
 }
 
 /// A key's fingerprint in the member list.
-pub(crate) fn identity(key: &KeyPair) -> String {
-    use rcgen::PublicKeyData as _;
+pub(crate) fn identity(key: &impl PublicKeyData) -> String {
     tls::fingerprint(&key.subject_public_key_info())
 }
 
 impl Credentials {
     /// The credentials of a member with this key, signed by the peers' authority.
     pub(crate) fn new(id: MemberId, authority: &Authority, key: KeyPair) -> Result<Self, Error> {
-        let shown = Arc::new(SingleCertAndKey::from(sign(id, authority, &key)?));
+        Self::showing(&sign(id, authority, &key)?, id, authority, key)
+    }
+
+    /// The credentials of a worker, which cannot sign its own certificate.
+    pub(crate) fn of_worker(id: MemberId, certificates: &WorkerCertificates, key: KeyPair) -> Result<Self, Error> {
+        Self::showing(&certificates.own, id, &Authority::without_key(certificates.peer_authority.clone()), key)
+    }
+
+    fn showing(certificate: &str, id: MemberId, authority: &Authority, key: KeyPair) -> Result<Self, Error> {
+        let shown = Arc::new(SingleCertAndKey::from(tls::certified(certificate, &key)?));
         let roots = authority.roots()?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
             .build()
@@ -66,7 +79,7 @@ impl Credentials {
             .map_err(|e| Error::tls(&e))?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::<SingleCertAndKey>::clone(&shown));
-        server.alpn_protocols = vec![CONTROL.to_vec(), BULK.to_vec()];
+        server.alpn_protocols = vec![CONTROL.to_vec(), BULK.to_vec(), PATH.to_vec()];
         let client = |protocol: &[u8]| {
             let mut client = rustls::ClientConfig::builder_with_provider(fastest_first())
                 .with_protocol_versions(&[&rustls::version::TLS13])
@@ -76,8 +89,8 @@ impl Credentials {
             client.alpn_protocols = vec![protocol.to_vec()];
             Ok::<_, Error>(Arc::new(client))
         };
-        let (control, bulk) = (client(CONTROL)?, client(BULK)?);
-        Ok(Self { id, key, server: Arc::new(server), control, bulk })
+        let (control, bulk, path) = (client(CONTROL)?, client(BULK)?, client(PATH)?);
+        Ok(Self { id, key, is_worker: authority.key.is_empty(), server: Arc::new(server), control, bulk, path })
     }
 
     /// This member's fingerprint in the member list.
@@ -87,7 +100,11 @@ impl Credentials {
 
     /// For a connection to another member.
     pub(crate) fn client(&self, protocol: &[u8]) -> Arc<rustls::ClientConfig> {
-        Arc::clone(if protocol == CONTROL { &self.control } else { &self.bulk })
+        Arc::clone(match protocol {
+            CONTROL => &self.control,
+            PATH => &self.path,
+            _ => &self.bulk,
+        })
     }
 }
 
@@ -123,7 +140,8 @@ fn dns_name(id: MemberId) -> String {
     format!("member-{}.{DOMAIN}", id.0)
 }
 
-fn sign(id: MemberId, authority: &Authority, key: &KeyPair) -> Result<CertifiedKey, Error> {
+/// The certificate of a member with this key, PEM.
+pub(crate) fn sign(id: MemberId, authority: &Authority, key: &impl PublicKeyData) -> Result<String, Error> {
     let name = dns_name(id);
     let mut params = CertificateParams::default();
     params.distinguished_name = tls::name(&name, None);
@@ -133,7 +151,7 @@ fn sign(id: MemberId, authority: &Authority, key: &KeyPair) -> Result<CertifiedK
     if id.0 == 0 {
         return Err(Error::new(ErrorKind::Certificate, "no member has the id 0"));
     }
-    authority.sign_own(key, params, DAYS)
+    authority.sign(key, params, DAYS)
 }
 
 #[cfg(test)]
@@ -153,7 +171,7 @@ mod tests {
         use rustls::pki_types::UnixTime;
 
         let (authority, key) = (Authority::generate("coracle-peer-ca").unwrap(), tls::new_key().unwrap());
-        let signed = sign(MemberId(7), &authority, &key).unwrap();
+        let signed = tls::certified(&sign(MemberId(7), &authority, &key).unwrap(), &key).unwrap();
         assert_eq!(peer_of(Some(&signed.cert)), Some((MemberId(7), identity(&key))));
         let verifier = WebPkiClientVerifier::builder_with_provider(authority.roots().unwrap(), provider());
         let (verifier, now) = (verifier.build().unwrap(), UnixTime::now().as_secs());

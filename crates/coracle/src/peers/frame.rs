@@ -35,7 +35,8 @@ pub(crate) async fn greeting<T: DeserializeOwned>(stream: &mut (impl AsyncRead +
     serde_json::from_slice(&bytes).map_err(io::Error::from)
 }
 
-async fn read_bounded(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Bytes> {
+/// Reads a frame of at most this many bytes.
+pub(super) async fn read_bounded(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Bytes> {
     let mut length = [0; 4];
     stream.read_exact(&mut length).await?;
     let length = u32::from_be_bytes(length) as usize;

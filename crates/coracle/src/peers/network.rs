@@ -10,22 +10,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use coracle_engine::{Input, PeerMessage};
+use coracle_engine::{Input, PEER_MESSAGE_BYTES_MAX, PeerMessage};
 use coracle_raft::MemberId;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prometheus_client::metrics::counter::Counter;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, BufWriter, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
-use super::credentials::{self, CONTROL, Credentials};
+use super::credentials::{self, BULK, CONTROL, Credentials, PATH};
 use super::frame;
+use super::paths::{Path, Paths, Transport};
 use super::roster::{Roster, Verdict};
 use crate::http::HttpServer;
 use crate::metrics::PeerTraffic;
@@ -39,7 +40,7 @@ const QUEUE_MAX: usize = 1024;
 const READ_AHEAD: usize = 32 << 10;
 /// How long one address may take to answer, and TLS and the greeting after that.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
-const GREETING_WAIT: Duration = Duration::from_secs(3);
+pub(super) const GREETING_WAIT: Duration = Duration::from_secs(3);
 /// How long a refusal is waited for where a connection was just lost: far less than an election timeout.
 const GONE_WAIT: Duration = Duration::from_millis(50);
 const GONE_TRIES: usize = 10;
@@ -54,19 +55,22 @@ const ASK_AFTER: Duration = Duration::from_secs(4);
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// How long is waited before a member is tried again.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// How long an address of a member is tried alone before the next one is tried beside it (RFC 8305, section 8).
-const HEAD_START: Duration = Duration::from_millis(250);
+/// How often a member tries the direct path while it uses another.
+const DIRECT_EVERY: Duration = Duration::from_secs(5);
+/// The bytes that the receiver of a control connection sends back: a keepalive, and a request for a callback.
+const ALIVE: u8 = 0;
+const CALL_BACK: u8 = 1;
 /// How many addresses of a member are taken of one answer.
 const HEARD_MAX: usize = 8;
 /// To how many members connections are made ahead.
 const AHEAD_MAX: usize = 16;
-/// How many connections other members have to this one at a time: old ones take a while to be found dead.
+/// How many connections one other member has to this one at a time: old ones take a while to be found dead.
 const INBOUND_MAX: usize = 1024;
 /// Why locks are not poisoned.
-const UNBROKEN: &str = "nothing panics while it holds the lock";
+pub(super) const UNBROKEN: &str = "nothing panics while it holds the lock";
 
-pub(super) type Stream = tokio_rustls::client::TlsStream<BufReader<TcpStream>>;
-pub(super) type Accepted = tokio_rustls::server::TlsStream<TcpStream>;
+pub(super) type Stream = tokio_rustls::client::TlsStream<BufReader<Transport>>;
+pub(super) type Accepted = tokio_rustls::server::TlsStream<Transport>;
 
 /// The greeting of a connecting member.
 #[derive(Debug, Deserialize, Serialize)]
@@ -97,6 +101,7 @@ pub(super) enum Refused {
 /// How the members on other machines are reached.
 #[derive(Debug)]
 pub(crate) struct Network {
+    this: Weak<Self>,
     pub(crate) me: MemberId,
     pub(crate) credentials: Credentials,
     pub(crate) roster: Arc<Roster>,
@@ -107,7 +112,13 @@ pub(crate) struct Network {
     /// Where control connections are served: on the brain's own thread, so that a heartbeat wakes no other.
     control: OnceLock<Handle>,
     links: Mutex<BTreeMap<MemberId, Link>>,
-    inbound: tokio::sync::Semaphore,
+    pub(super) paths: Paths,
+    /// The room for each member's connections, so that no worker can lock a voter out. Unknown peers share one entry.
+    inbound: Mutex<BTreeMap<Option<MemberId>, Arc<Semaphore>>>,
+    /// Ends the stream of objects to each worker.
+    pub(super) feeds: Mutex<BTreeMap<MemberId, tokio_util::sync::DropGuard>>,
+    /// The full member that this worker follows.
+    pub(crate) upstream: watch::Sender<Option<MemberId>>,
     pub(super) server: OnceLock<Weak<HttpServer>>,
     pub(super) incoming: super::snapshot::Incoming,
     pub(super) shutdown: CancellationToken,
@@ -116,7 +127,7 @@ pub(crate) struct Network {
 
 /// The way to one member.
 #[derive(Clone, Debug)]
-struct Link {
+pub(super) struct Link {
     queue: mpsc::Sender<PeerMessage>,
     state: Arc<LinkState>,
 }
@@ -125,6 +136,8 @@ struct Link {
 struct LinkState {
     /// When the last connection ended.
     lost: Mutex<Option<tokio::time::Instant>>,
+    /// Why the last attempt failed, while no connection is there.
+    failure: Mutex<Option<String>>,
     up: AtomicBool,
     /// It may be reached at another address now.
     again: Notify,
@@ -143,16 +156,6 @@ impl From<io::Error> for Failure {
     }
 }
 
-impl std::fmt::Display for Failure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Io(error) => error.fmt(f),
-            Self::Refused(Refused::Removed) => f.write_str("this member was removed from the cluster"),
-            Self::Refused(Refused::Unknown) => f.write_str("it does not know this member"),
-        }
-    }
-}
-
 impl Network {
     /// The network of a member with these credentials. It ends with `shutdown`.
     pub(crate) fn new(
@@ -162,7 +165,8 @@ impl Network {
         incoming: super::snapshot::Incoming,
         shutdown: CancellationToken,
     ) -> Arc<Self> {
-        Arc::new(Self {
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
             me,
             credentials,
             roster: Arc::default(),
@@ -172,11 +176,34 @@ impl Network {
             runtime: Handle::current(),
             control: OnceLock::new(),
             links: Mutex::default(),
-            inbound: tokio::sync::Semaphore::new(INBOUND_MAX),
+            paths: Paths::default(),
+            inbound: Mutex::default(),
+            feeds: Mutex::default(),
+            upstream: watch::Sender::new(None),
             server: OnceLock::new(),
             incoming,
             shutdown,
         })
+    }
+
+    /// Whether this member is a worker.
+    pub(crate) fn is_worker(&self) -> bool {
+        self.credentials.is_worker
+    }
+
+    /// The full member that this worker follows. It waits while the worker changes to another.
+    pub(crate) async fn upstream(&self) -> Result<MemberId, &'static str> {
+        let mut upstream = self.upstream.subscribe();
+        let found = timeout(GONE_AFTER, upstream.wait_for(Option::is_some)).await;
+        found.ok().and_then(|found| *found.ok()?).ok_or("this worker reaches no member with a majority")
+    }
+
+    /// Room for one more connection of a member.
+    pub(super) fn admit(&self, member: Option<MemberId>) -> Option<OwnedSemaphorePermit> {
+        let mut inbound = self.inbound.lock().expect(UNBROKEN);
+        Arc::clone(inbound.entry(member).or_insert_with(|| Arc::new(Semaphore::new(INBOUND_MAX))))
+            .try_acquire_owned()
+            .ok()
     }
 
     /// Starts delivering peer messages to the member's brain.
@@ -198,14 +225,17 @@ impl Network {
     }
 
     /// Sends a message without waiting; false when it is lost for certain. Starts a connection if there is none.
-    pub(super) fn send(self: &Arc<Self>, to: MemberId, message: PeerMessage) -> bool {
+    pub(super) fn send(&self, to: MemberId, message: PeerMessage) -> bool {
         let Some(link) = self.link(to) else { return false };
         link.state.up.load(Ordering::Acquire) && link.queue.try_send(message).is_ok()
     }
 
     /// Connects to possible voters in advance, so that an election does not wait for a connection.
-    pub(super) fn connect_ahead(self: &Arc<Self>) {
-        for member in self.roster.electorate(self.me, AHEAD_MAX) {
+    /// No message of Raft goes to a worker, so only such a connection shows whether it answers.
+    pub(super) fn connect_ahead(&self) {
+        let workers = self.roster.others(self.me).into_iter().filter(|member| !self.roster.is_full(*member));
+        let workers = workers.take(if self.is_worker() { AHEAD_MAX } else { usize::MAX });
+        for member in self.roster.electorate(self.me, AHEAD_MAX).into_iter().chain(workers) {
             self.link(member);
         }
     }
@@ -219,6 +249,16 @@ impl Network {
     /// When the last connection to a member ended.
     pub(super) fn lost_at(&self, member: MemberId) -> Option<tokio::time::Instant> {
         *self.links.lock().expect(UNBROKEN).get(&member)?.state.lost.lock().expect(UNBROKEN)
+    }
+
+    /// Why the last attempt to reach a member failed, while no connection is there.
+    pub(super) fn failure(&self, member: MemberId) -> Option<String> {
+        self.links.lock().expect(UNBROKEN).get(&member)?.state.failure.lock().expect(UNBROKEN).clone()
+    }
+
+    /// Whether this member keeps a control connection to another, or tries to.
+    pub(super) fn has_link(&self, member: MemberId) -> bool {
+        self.links.lock().expect(UNBROKEN).contains_key(&member)
     }
 
     /// Whether a connection to a member is there.
@@ -267,7 +307,7 @@ impl Network {
     }
 
     /// Looks which member of the cluster answers at an address that a user names, and connects to it.
-    pub(crate) async fn meet(self: &Arc<Self>, address: &str) -> Result<MemberId, String> {
+    pub(crate) async fn meet(&self, address: &str) -> Result<MemberId, String> {
         let mut why = "the cluster has no other members".to_owned();
         for member in self.roster.others(self.me) {
             match self.connect_at(member, address, CONTROL).await {
@@ -288,7 +328,7 @@ impl Network {
         Err(why)
     }
 
-    fn link(self: &Arc<Self>, to: MemberId) -> Option<Link> {
+    pub(super) fn link(&self, to: MemberId) -> Option<Link> {
         let mut links = self.links.lock().expect(UNBROKEN);
         if let Some(link) = links.get(&to) {
             return Some(link.clone());
@@ -298,8 +338,8 @@ impl Network {
         }
         let (queue, messages) = mpsc::channel(QUEUE_MAX);
         let link = Link { queue, state: Arc::default() };
-        let work = Arc::clone(self).keep_connected(to, messages, Arc::clone(&link.state));
-        let network = Arc::clone(self);
+        let network = self.this.upgrade()?;
+        let work = Arc::clone(&network).keep_connected(to, messages, Arc::clone(&link.state));
         self.control().spawn(watched("the connection to another member", work, move |why| {
             if let Some(server) = network.server() {
                 server.supervisor.fail(why);
@@ -319,27 +359,46 @@ impl Network {
         let mut wait = RETRY.0;
         while !self.shutdown.is_cancelled() && !self.roster.is_removed(to) {
             match self.greet(to).await {
-                Ok(stream) => {
+                Ok(mut stream) => {
                     tracing::info!(?to, "connected to another member");
                     wait = RETRY.0;
+                    *state.failure.lock().expect(UNBROKEN) = None;
                     state.up.store(true, Ordering::Release);
-                    let ended = tokio::select! {
-                        ended = carry(stream, &mut messages, self.traffic.sent(to)) => ended,
-                        () = self.roster.until(|roster| roster.is_removed(to)) => no_member(),
-                        () = self.shutdown.cancelled() => return,
+                    let call_back = || drop(self.runtime.spawn(Arc::clone(&self).call_back(to)));
+                    let ended = loop {
+                        stream = tokio::select! {
+                            ended = carry(stream, &mut messages, self.traffic.sent(to), call_back) => break ended,
+                            direct = self.until_direct(to) => direct,
+                            () = self.roster.until(|roster| roster.is_removed(to)) => break no_member(),
+                            () = self.shutdown.cancelled() => return,
+                        };
                     };
                     *state.lost.lock().expect(UNBROKEN) = Some(tokio::time::Instant::now());
                     state.up.store(false, Ordering::Release);
                     tracing::info!(?to, why = %ended, "the connection to another member is lost");
                     self.tell(Input::Unreachable(to)).await;
-                    if self.is_gone(to).await {
+                    // On another path, a refusal may be a firewall's.
+                    if self.paths.to(to) == Path::Direct && self.is_gone(to).await {
                         self.tell(Input::Gone(to)).await;
                     }
                 }
-                Err(Failure::Refused(Refused::Removed)) => {
+                // A worker or a stolen machine could otherwise stop every member.
+                Err(Failure::Refused(Refused::Removed)) if self.roster.is_full(to) => {
                     self.tell(Input::Peer(to, PeerMessage::Removed)).await;
                 }
-                Err(failure) => tracing::debug!(?to, %failure, "another member is not reached"),
+                Err(Failure::Refused(refused)) => {
+                    tracing::debug!(?to, ?refused, "another member refuses this one");
+                    let address = self.roster.addresses(to).into_iter().next().unwrap_or_default();
+                    *state.failure.lock().expect(UNBROKEN) = Some(format!("{address} (it refuses this member)"));
+                }
+                Err(Failure::Io(error)) => {
+                    tracing::debug!(?to, %error, "another member is not reached");
+                    *state.failure.lock().expect(UNBROKEN) = Some(error.to_string());
+                    // A worker may be the only member that both can dial.
+                    for relay in self.roster.others(self.me).into_iter().take(AHEAD_MAX) {
+                        self.link(relay);
+                    }
+                }
             }
             // The queued messages were meant for the lost connection.
             while messages.try_recv().is_ok() {}
@@ -350,6 +409,23 @@ impl Network {
             }
         }
         self.links.lock().expect(UNBROKEN).remove(&to);
+        self.paths.set(to, Path::Direct);
+    }
+
+    /// A direct control connection to replace one on another path. It never returns while the path is direct.
+    async fn until_direct(&self, to: MemberId) -> Stream {
+        if self.paths.to(to) == Path::Direct {
+            return std::future::pending().await;
+        }
+        loop {
+            tokio::time::sleep(DIRECT_EVERY).await;
+            if let Ok(stream) = self.connect_directly(to, CONTROL).await
+                && let Ok(stream) = self.greet_over(stream).await
+            {
+                self.paths.set(to, Path::Direct);
+                return stream;
+            }
+        }
     }
 
     async fn tell(&self, input: Input) {
@@ -374,7 +450,10 @@ impl Network {
 
     /// A control connection, after the greeting.
     async fn greet(&self, to: MemberId) -> Result<Stream, Failure> {
-        let mut stream = self.connect(to, CONTROL).await?;
+        self.greet_over(self.connect(to, CONTROL).await?).await
+    }
+
+    async fn greet_over(&self, mut stream: Stream) -> Result<Stream, Failure> {
         let greeting = async {
             frame::greet(&mut stream, &Hello { protocol: PROTOCOL, port: self.port }).await?;
             frame::greeting::<Welcome>(&mut stream).await
@@ -386,48 +465,15 @@ impl Network {
         }
     }
 
-    /// A connection to a member, by the first address that answers with its certificate.
-    pub(super) async fn connect(&self, to: MemberId, protocol: &[u8]) -> io::Result<Stream> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the member has no known address");
-        let addresses = self.roster.addresses(to);
-        let mut waiting = addresses.iter();
-        let mut tried = FuturesUnordered::new();
-        loop {
-            if let Some(address) = waiting.next() {
-                tried.push(async move {
-                    let connected = self.connect_at(to, address, protocol).await;
-                    let connected = connected.map(|stream| (stream, address));
-                    connected.map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
-                });
-            } else if tried.is_empty() {
-                return Err(last);
-            }
-            let next_turn = async {
-                if waiting.len() == 0 {
-                    std::future::pending::<()>().await;
-                }
-                tokio::time::sleep(HEAD_START).await;
-            };
-            tokio::select! {
-                Some(connected) = tried.next() => match connected {
-                    Ok((stream, address)) => {
-                        if addresses.first() != Some(address) {
-                            // The next connection begins with the address that has shown the certificate.
-                            self.roster.heard(to, address.clone());
-                        }
-                        return Ok(stream);
-                    }
-                    Err(error) => last = error,
-                },
-                () = next_turn => {}
-            }
-        }
-    }
-
-    async fn connect_at(&self, to: MemberId, address: &str, protocol: &[u8]) -> io::Result<Stream> {
+    pub(super) async fn connect_at(&self, to: MemberId, address: &str, protocol: &[u8]) -> io::Result<Stream> {
         let stream = timeout(CONNECT_WAIT, TcpStream::connect(address)).await.map_err(|_| late())??;
         stream.set_nodelay(true)?;
         end_when_gone(&stream);
+        self.secure(to, Either::Left(stream), protocol).await
+    }
+
+    /// Speaks TLS over a stream, and checks that the member is at its other end.
+    pub(super) async fn secure(&self, to: MemberId, stream: Transport, protocol: &[u8]) -> io::Result<Stream> {
         // TLS asks for four KiB at a time.
         let stream = BufReader::with_capacity(READ_AHEAD, stream);
         let name = credentials::server_name(to).map_err(io::Error::other)?;
@@ -440,21 +486,26 @@ impl Network {
         };
         match verdict {
             Verdict::Known => Ok(stream),
-            Verdict::Leaving if protocol == CONTROL => Ok(stream),
+            Verdict::Leaving if protocol != BULK => Ok(stream),
             _ => Err(io::Error::new(io::ErrorKind::PermissionDenied, "its certificate is not that of the member")),
         }
     }
 
     /// A connection that another member opened, its certificate verified by the peers' authority.
     pub(crate) async fn accept(self: Arc<Self>, mut stream: Accepted, from: SocketAddr) {
-        let Ok(_permit) = self.inbound.try_acquire() else { return };
         let connection = stream.get_ref().1;
         let Some((id, identity)) = credentials::peer_of(connection.peer_certificates()) else { return };
         let verdict = if id == self.me { Verdict::Unknown } else { self.roster.verdict(id, &identity) };
-        let is_control = connection.alpn_protocol() == Some(CONTROL);
-        if !is_control {
-            end_when_gone(stream.get_ref().0);
-            if verdict == Verdict::Known {
+        let Some(_permit) = self.admit((verdict != Verdict::Unknown).then_some(id)) else { return };
+        if connection.alpn_protocol() != Some(CONTROL) {
+            if let Either::Left(socket) = stream.get_ref().0 {
+                end_when_gone(socket);
+            }
+            if connection.alpn_protocol() == Some(PATH) && matches!(verdict, Verdict::Known | Verdict::Leaving) {
+                if let Err(error) = self.serve_path(id, stream).await {
+                    tracing::debug!(member = id.0, %error, "a callback or a relayed connection ended");
+                }
+            } else if verdict == Verdict::Known {
                 super::bulk::serve(&self, (id, identity), stream).await;
             } else {
                 tracing::warn!(member = id.0, %from, "refused the certificate of an unknown peer");
@@ -476,7 +527,9 @@ impl Network {
             let _ = stream.shutdown().await;
             return;
         }
-        self.roster.saw(id, SocketAddr::new(from.ip(), hello.port));
+        if matches!(stream.get_ref().0, Either::Left(_)) {
+            self.roster.saw(id, SocketAddr::new(from.ip(), hello.port));
+        }
         if let Some(link) = self.links.lock().expect(UNBROKEN).get(&id) {
             link.state.again.notify_one();
         }
@@ -497,15 +550,21 @@ impl Network {
 
     /// Passes a peer's messages to the brain.
     async fn hear(&self, from: MemberId, identity: &str, mut stream: Accepted) -> io::Result<()> {
-        let socket = stream.get_mut().0;
-        *socket = on_this_runtime(socket)?;
+        let mut callbacks = mpsc::channel(1).1;
+        if let Either::Left(socket) = stream.get_mut().0 {
+            *socket = on_this_runtime(socket)?;
+            callbacks = self.paths.add_caller(from);
+        }
         let (mut reader, mut writer) = tokio::io::split(stream);
         let alive = async {
             let mut every = tokio::time::interval(ALIVE_EVERY);
             loop {
-                every.tick().await;
+                let sign = tokio::select! {
+                    _ = every.tick() => ALIVE,
+                    Some(()) = callbacks.recv() => CALL_BACK,
+                };
                 timeout(SILENCE_MAX, async {
-                    writer.write_all(&[0]).await?;
+                    writer.write_all(&[sign]).await?;
                     writer.flush().await
                 })
                 .await
@@ -514,8 +573,12 @@ impl Network {
         };
         let messages = async {
             let received = self.traffic.received(from);
+            // A worker sends only keepalives.
+            let is_in_group = self.roster.is_full(from) || self.roster.verdict(from, identity) == Verdict::Leaving;
+            let bytes_max = if is_in_group { PEER_MESSAGE_BYTES_MAX } else { 0 };
             loop {
-                let bytes = timeout(SILENCE_MAX, frame::read(&mut reader)).await.map_err(|_| late())??;
+                let bytes =
+                    timeout(SILENCE_MAX, frame::read_bounded(&mut reader, bytes_max)).await.map_err(|_| late())??;
                 if bytes.is_empty() {
                     continue;
                 }
@@ -563,23 +626,29 @@ fn end_when_gone(stream: &TcpStream) {
 }
 
 /// Sends queued messages until the connection fails or the peer falls silent, and returns the reason.
-async fn carry(stream: Stream, messages: &mut mpsc::Receiver<PeerMessage>, sent: Counter) -> io::Error {
+async fn carry(
+    stream: Stream,
+    messages: &mut mpsc::Receiver<PeerMessage>,
+    sent: Counter,
+    call_back: impl Fn(),
+) -> io::Error {
     let (mut reader, writer) = tokio::io::split(stream);
     let ended: io::Result<()> = tokio::select! {
-        ended = listen(&mut reader) => ended,
+        ended = listen(&mut reader, call_back) => ended,
         ended = send_all(writer, messages, sent) => ended,
     };
     ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-/// Reads the peer's keepalives.
-async fn listen(reader: &mut ReadHalf<Stream>) -> io::Result<()> {
+/// Reads the peer's keepalives and its requests for callbacks.
+async fn listen(reader: &mut ReadHalf<Stream>, call_back: impl Fn()) -> io::Result<()> {
     let mut signs = [0; 64];
     loop {
         let read = timeout(SILENCE_MAX, reader.read(&mut signs)).await.map_err(|_| late())??;
         if read == 0 {
             return Ok(());
         }
+        signs[..read].iter().filter(|sign| **sign == CALL_BACK).for_each(|_| call_back());
     }
 }
 
@@ -613,113 +682,4 @@ pub(super) fn late() -> io::Error {
 }
 
 #[cfg(test)]
-mod tests {
-    use coracle_disk::DataDirectory;
-    use coracle_engine::{MemberRecord, Wants};
-    use tokio::net::TcpListener;
-    use tokio_rustls::TlsAcceptor;
-
-    use super::*;
-    use crate::peers::credentials::BULK;
-    use crate::peers::snapshot::Incoming;
-    use crate::tls::{Authority, new_key};
-
-    /// A member's network endpoint without a brain.
-    struct TestMember {
-        _folder: tempfile::TempDir,
-        network: Arc<Network>,
-        address: SocketAddr,
-    }
-
-    async fn member(id: u64, authority: &Authority) -> TestMember {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = DataDirectory::open(folder.path(), None).unwrap();
-        let credentials = Credentials::new(MemberId(id), authority, new_key().unwrap()).unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let shutdown = CancellationToken::new();
-        let network = Network::new(MemberId(id), credentials, address.port(), Incoming::new(directory), shutdown);
-        let served = Arc::clone(&network);
-        tokio::spawn(async move {
-            let acceptor = TlsAcceptor::from(Arc::clone(&served.credentials.server));
-            while let Ok((stream, from)) = listener.accept().await {
-                if let Ok(stream) = acceptor.accept(stream).await {
-                    tokio::spawn(Arc::clone(&served).accept(stream, from));
-                }
-            }
-        });
-        TestMember { _folder: folder, network, address }
-    }
-
-    impl TestMember {
-        /// This member in the list.
-        fn record(&self, wants: Wants) -> MemberRecord {
-            MemberRecord {
-                id: self.network.me,
-                name: format!("machine-{}", self.network.me.0),
-                addresses: vec![self.address.to_string()],
-                wants,
-                identity: self.network.credentials.identity(),
-            }
-        }
-
-        /// The result of connecting to another member.
-        async fn greets(&self, other: &Self) -> String {
-            self.network.roster.update(vec![other.record(Wants::Auto)]);
-            match self.network.greet(other.network.me).await {
-                Ok(_) => "welcome".into(),
-                Err(failure) => failure.to_string(),
-            }
-        }
-    }
-
-    #[tokio::test]
-    async fn a_member_is_let_in_by_its_certificate_and_the_list_together() {
-        let authority = Authority::generate("coracle-peer-ca").unwrap();
-        let (one, other) = (member(1, &authority).await, member(2, &authority).await);
-        assert_eq!(one.greets(&other).await, "it does not know this member");
-        other.network.roster.update(vec![one.record(Wants::Auto)]);
-        assert_eq!(one.greets(&other).await, "welcome");
-        assert_eq!(other.network.roster.addresses(MemberId(1)), [one.address.to_string()]);
-        let impostor = member(1, &authority).await;
-        assert_eq!(impostor.greets(&other).await, "it does not know this member", "it has another key");
-        other.network.roster.update(vec![one.record(Wants::Removed)]);
-        other.network.roster.regroup(vec![MemberId(2)]);
-        assert_eq!(one.greets(&other).await, "this member was removed from the cluster");
-    }
-
-    #[tokio::test]
-    async fn a_member_that_is_removed_loses_its_open_connections() {
-        let authority = Authority::generate("coracle-peer-ca").unwrap();
-        let (one, other) = (member(1, &authority).await, member(2, &authority).await);
-        let roster = &other.network.roster;
-        roster.update(vec![one.record(Wants::Auto)]);
-        roster.regroup(vec![MemberId(1), MemberId(2)]);
-        assert_eq!(one.greets(&other).await, "welcome");
-        let control = one.network.greet(MemberId(2)).await.unwrap();
-        let mut bulk = one.network.connect(MemberId(2), BULK).await.unwrap();
-        // Each side of a connection gives up silent ones, too, but later.
-        let until_closed = |stream: Stream| async move {
-            let mut stream = stream;
-            let closed = timeout(SILENCE_MAX / 2, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
-            assert!(closed.is_ok(), "it is still open");
-        };
-        bulk.write_all(b"GET /status HTTP/1.1\r\nHost: member\r\n\r\n").await.unwrap();
-        let mut answer = [0; 12];
-        bulk.read_exact(&mut answer).await.unwrap();
-        assert_eq!(&answer, b"HTTP/1.1 503", "its node is not there yet");
-        roster.update(vec![one.record(Wants::Removed)]);
-        until_closed(bulk).await;
-        roster.regroup(vec![MemberId(2)]);
-        until_closed(control).await;
-    }
-
-    #[tokio::test]
-    async fn another_clusters_member_gets_no_further_than_the_handshake() {
-        let (ours, theirs) = (Authority::generate("a").unwrap(), Authority::generate("b").unwrap());
-        let (one, other) = (member(1, &ours).await, member(2, &theirs).await);
-        other.network.roster.update(vec![one.record(Wants::Auto)]);
-        let refused = one.greets(&other).await;
-        assert!(refused.contains("certificate"), "{refused}");
-    }
-}
+mod tests;

@@ -86,6 +86,11 @@ impl Roster {
         self.records.read().expect(UNBROKEN).get(&id).is_some_and(|record| record.wants != Wants::Removed)
     }
 
+    /// Whether a member is trusted: it is listed, not removed, and no worker.
+    pub(crate) fn is_full(&self, id: MemberId) -> bool {
+        self.records.read().expect(UNBROKEN).get(&id).is_some_and(|record| record.wants.is_full())
+    }
+
     /// Whether a member is gone for good: it was removed, and consensus does not need it any more.
     pub(crate) fn is_removed(&self, id: MemberId) -> bool {
         let removed = |record: &MemberRecord| record.wants == Wants::Removed;
@@ -143,7 +148,7 @@ impl Roster {
     /// At most `most` other possible voters, to connect to in advance.
     pub(crate) fn electorate(&self, me: MemberId, most: usize) -> Vec<MemberId> {
         let records = self.records.read().expect(UNBROKEN);
-        let votes = |record: &&MemberRecord| record.id != me && matches!(record.wants, Wants::Auto | Wants::Voter);
+        let votes = |record: &&MemberRecord| record.id != me && record.wants.is_full();
         records.values().filter(votes).map(|record| record.id).take(most).collect()
     }
 

@@ -63,7 +63,7 @@ async fn by_asking(network: &Network) {
     loop {
         until_missing(network).await;
         let missing = network.missing();
-        for helper in network.reached().into_iter().take(ASKED_MAX) {
+        for helper in network.reached().into_iter().filter(|member| network.roster.is_full(*member)).take(ASKED_MAX) {
             for (member, addresses) in network.whereabouts(helper, &missing).await {
                 network.heard(member, addresses.into_iter());
             }
@@ -72,7 +72,7 @@ async fn by_asking(network: &Network) {
     }
 }
 
-async fn at_address(network: &Arc<Network>, named: Option<String>) {
+async fn at_address(network: &Network, named: Option<String>) {
     let Some(address) = named.filter(|address| !address.is_empty()) else { return };
     while let Err(why) = network.meet(&address).await {
         tracing::info!(address, why, "no other member is found at the address that the user named");

@@ -4,6 +4,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use coracle_api::Revision;
 use rcgen::{KeyPair, SigningKey as _};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -13,7 +14,7 @@ use yasna::models::{GeneralizedTime, ObjectIdentifier, UTCTime};
 use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
 
 use crate::Error;
-use crate::tls::{Authority, provider};
+use crate::tls::{Authority, serial_at};
 
 /// Certificates are backdated by this time, for clocks that are behind.
 const BACKDATE: Duration = Duration::minutes(5);
@@ -34,11 +35,11 @@ pub(super) fn issue(
     request: &X509CertificationRequest<'_>,
     usages: &[&str],
     validity: Duration,
+    revision: Revision,
 ) -> Result<String, Error> {
     let issuer = CertificateDer::from_pem_slice(authority.certificate.as_bytes()).map_err(|e| Error::tls(&e))?;
     let (_, issuer) = x509_parser::parse_x509_certificate(&issuer).map_err(|e| Error::tls(&e))?;
-    let mut serial = [0; 16];
-    provider().secure_random.fill(&mut serial).map_err(|_| Error::randomness())?;
+    let serial = serial_at(revision)?;
     let (now, asked) = (OffsetDateTime::now_utc(), &request.certification_request_info);
     let body = sequence(|w| {
         w.next().write_tagged(Tag::context(0), |version| version.write_u8(2));

@@ -53,11 +53,12 @@ async fn an_approved_request_gets_a_certificate_that_the_api_server_accepts_with
     let status = approved(&server, "jane", &["dev", "ops"], "client auth").await.unwrap();
     let pem = BASE64_STANDARD.decode(status["certificate"].as_str().unwrap()).unwrap();
     let der = CertificateDer::from_pem_slice(&pem).unwrap();
-    let roots = server.access.authority.roots().unwrap();
+    let roots = server.api.keyring.identity().authority.roots().unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, tls::provider()).build().unwrap();
     let after = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + seconds));
     verifier.verify_client_cert(&der, &[], after(0)).unwrap();
     verifier.verify_client_cert(&der, &[], after(3601)).unwrap_err();
+    assert!(tls::signed_at(&der) > Revision(0), "a revocation before the signing does not end it");
     assert_eq!(tls::user_of(&der).unwrap().groups, ["dev", "ops", "system:authenticated"]);
     let (_, parsed) = x509_parser::parse_x509_certificate(&der).unwrap();
     assert_eq!(

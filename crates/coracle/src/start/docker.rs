@@ -1,23 +1,21 @@
 //! The start of a node that runs containers on Docker Engine beside WebAssembly.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::Path;
 use std::sync::Arc;
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::NODES;
-#[cfg(target_os = "linux")]
-use coracle_network::host_network::{Helpers, Starting};
+use coracle_network::host_network::{Helpers, SourceNat, Starting};
 use coracle_node::{NodeConfig, RuntimeInfo};
-use coracle_runtime::{Runtime, RuntimeKind};
+use coracle_runtime::{ByteStream, Runtime, RuntimeKind};
+use coracle_runtime_docker::{Connector, HelperOptions, start_helper};
 use coracle_runtime_docker::{DockerOptions, DockerRuntime};
-#[cfg(target_os = "linux")]
-use coracle_runtime_docker::{HelperOptions, start_helper};
+use futures_util::future::BoxFuture;
 
 use super::range;
 use super::real_node::Making;
 use crate::api_server::ApiServer;
-#[cfg(target_os = "linux")]
 use crate::identity::Identity;
 use crate::member::Process;
 use crate::node::{Known, Part, Runtimes};
@@ -32,19 +30,25 @@ pub(super) fn socket(options: &ClusterBuilder) -> Option<&Path> {
 }
 
 /// Starts helpers on the Engine that change the host's network.
-#[cfg(target_os = "linux")]
 #[derive(Debug)]
 struct OnEngine(HelperOptions);
 
-#[cfg(target_os = "linux")]
 impl Helpers for OnEngine {
     fn start(&self) -> Starting {
         Box::pin(start_helper(self.0.clone()))
     }
 }
 
+#[derive(Debug)]
+struct Translated(Arc<SourceNat>);
+
+impl Connector for Translated {
+    fn connect(&self, client: Ipv4Addr, to: SocketAddrV4) -> BoxFuture<'static, std::io::Result<ByteStream>> {
+        Box::pin(Arc::clone(&self.0).connect(client, to))
+    }
+}
+
 /// The launcher of host network helpers, if the program can act as one and an Engine is configured.
-#[cfg(target_os = "linux")]
 pub(super) fn helpers(options: &ClusterBuilder, identity: &Identity) -> Option<Box<dyn Helpers>> {
     let arguments = options.host_network_helper.clone()?;
     let socket = socket(options)?.to_owned();
@@ -54,7 +58,7 @@ pub(super) fn helpers(options: &ClusterBuilder, identity: &Identity) -> Option<B
 /// A range for the pods of a new node that the Engine has free; `None` for a node that the cluster has already.
 pub(super) async fn free_range(process: &Process, api: &ApiServer, config: &NodeConfig) -> Option<(Ipv4Addr, u8)> {
     let socket = socket(&process.settings)?;
-    let view = api.replica.view();
+    let view = api.replica.local_view();
     if view.object(&ObjectKey::new(NODES, "", &config.name)).is_some() {
         return None;
     }
@@ -74,6 +78,10 @@ pub(super) fn beside_wasm(
     let wasm = making.wasm(config, part(RuntimeKind::Wasm))?;
     let mut docker = options(making.process, config, socket);
     docker.state_dir = making.folder.map(|folder| folder.join("docker"));
+    if making.process.settings.host_network {
+        let nat = SourceNat::new(Arc::clone(&making.process.privileged), docker.subnet().1);
+        docker.connector = Some(Arc::new(Translated(nat)));
+    }
     let docker = DockerRuntime::new(docker, part(RuntimeKind::Container))
         .map_err(|source| Error::new(ErrorKind::Runtime, "the container runtime cannot be started").because(source))?;
     making.process.images.set_docker(&config.name, Arc::clone(&docker));
@@ -86,7 +94,7 @@ pub(super) fn beside_wasm(
 }
 
 fn options(process: &Process, config: &NodeConfig, socket: &Path) -> DockerOptions {
-    let mut options = DockerOptions::new(process.identity.short_name(), &config.name, config.pod_range);
+    let mut options = DockerOptions::new(process.keyring.identity().short_name(), &config.name, config.pod_range);
     socket.clone_into(&mut options.socket);
     options
 }

@@ -4,22 +4,28 @@ use std::fs;
 use std::path::Path;
 
 use coracle_node::{Capacity, NodeConfig};
+use coracle_os::machine;
 
 pub(super) fn hostname() -> String {
-    let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let name = name.trim().to_lowercase();
+    let name = machine::names().host.to_lowercase();
+    // Windows allows underscores in a machine's name.
+    let name = if cfg!(windows) { name.replace('_', "-") } else { name };
     if coracle_api::selector::is_dns_subdomain(&name) { name } else { "coracle".into() }
 }
 
 /// The machine's cores and memory, or those of the process's cgroup.
 pub(super) fn machine_capacity() -> Capacity {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZeroUsize::get) as u64;
-    let memory = crate::system::memory().map(|memory| memory.capacity);
+    let memory = machine::memory().map(|memory| memory.capacity);
     Capacity { cpu_millis: cores * 1000, memory: memory.unwrap_or(4 << 30), pods: 110 }
 }
 
 /// The machine's own resolver, as it is now.
 pub(super) fn machine_resolver() -> coracle_runtime::Resolver {
+    // Windows has no such files, and every user may create these paths there.
+    if cfg!(windows) {
+        return coracle_runtime::Resolver::default();
+    }
     let read = |path| parse_resolver(&fs::read_to_string(path).unwrap_or_default());
     let mut resolver = read("/etc/resolv.conf");
     // Containers cannot reach systemd-resolved's own address, so they need the servers behind it.
@@ -56,11 +62,7 @@ pub(super) fn describe_machine(config: &mut NodeConfig, data_dir: Option<&Path>)
     };
     config.operating_system =
         if std::env::consts::OS == "macos" { "darwin".into() } else { std::env::consts::OS.into() };
-    if let Ok(version) = fs::read_to_string("/proc/sys/kernel/osrelease") {
-        config.kernel_version = version.trim().into();
-    }
-    let read = |path: &str| fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
+    let names = machine::names();
+    (config.kernel_version, config.machine_id, config.boot_id) = (names.kernel, names.machine_id, names.boot_id);
     config.resolver = machine_resolver();
-    config.machine_id = read("/etc/machine-id");
-    config.boot_id = read("/proc/sys/kernel/random/boot_id");
 }

@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use coracle_engine::member_controller::MisplacedPods;
+use coracle_node::Input;
+use futures_util::stream;
 use tokio::sync::mpsc;
 
 use super::real_node::join;
@@ -11,23 +14,46 @@ use crate::{ClusterClock, Error};
 
 /// Starts the loop of a member's nodes, and the node that runs pods where the member has one.
 pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), Error> {
-    let options = &process.settings;
-    if !options.has_controllers() {
+    if !process.settings.has_controllers() {
         return Ok(());
     }
     let sender = start_loop(process, member);
-    let authority = process.identity.authority.clone();
-    member.spawn("the signer of certificates", crate::signer::run(member.reconciler(), authority));
-    if options.has_node() {
+    if process.settings.has_node() {
         let joining = join(process, member, &sender).await?;
+        let (node, news) = (process.name_of(member.id), sender.clone());
+        let directory = process.directory_of(member.id).map(|directory| directory.path().to_owned());
+        let own = node.clone();
+        let wake = move |name| drop(news.send(News::agent(own.as_str(), Input::ImageChanged(name))));
         let _ = sender.send(News::Join(Box::new(joining)));
-        if options.clock == ClusterClock::System {
-            let directory = process.directory_of(member.id).map(|directory| directory.path().to_owned());
-            let folders = crate::volumes::Folders::new(directory, options);
-            member.spawn("the folders of volumes", folders.run(member.reconciler(), process.name_of(member.id)));
-        }
+        process.nodes.images.add(&node, process.images.stores(&node), directory.as_deref(), Box::new(wake));
     }
     Ok(())
+}
+
+/// Starts the controllers that need this member's key or its node's disk. They must not act on the empty view of a starting member.
+pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
+    let options = &process.settings;
+    if !member.api.replica.is_worker {
+        member.spawn("the signer of certificates", crate::signer::run(member.reconciler(), Arc::clone(&member.api)));
+        if member.api.options.components.controllers {
+            let filling = crate::signer::fill_secrets(member.reconciler(), Arc::clone(&member.api));
+            member.spawn("the tokens of Secrets", filling);
+        }
+    }
+    if options.has_node() && options.clock == ClusterClock::System {
+        let directory = process.directory_of(member.id).map(|directory| directory.path().to_owned());
+        #[cfg(feature = "docker")]
+        let docker = options.docker.clone();
+        #[cfg(not(feature = "docker"))]
+        let docker = None;
+        let folders = crate::volumes::Folders::new(directory, docker);
+        let reconcilers = (member.reconciler(), member.reconciler());
+        member.spawn("the folders of volumes", member.api.volumes().run(folders, reconcilers));
+        member.spawn("the copies of images", member.api.copies().run(member.reconciler()));
+        let misplaced = MisplacedPods { node: process.name_of(member.id) };
+        let search = member.reconciler().run(misplaced, stream::empty(), std::future::ready);
+        member.spawn("the search for misplaced pods", search);
+    }
 }
 
 /// Starts a loop without nodes, and returns its queue.

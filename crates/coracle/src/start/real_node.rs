@@ -39,7 +39,7 @@ pub(super) async fn join(
     #[cfg(target_os = "linux")]
     if options.host_network && process.privileged.ready().await.is_ok() {
         // Where the host's network leads there, containers ask the cluster's DNS.
-        config.cluster_dns = coracle_network::dns::address(&api.replica.view()).into_iter().collect();
+        config.cluster_dns = coracle_network::dns::address(&api.replica.local_view()).into_iter().collect();
     }
     let functions = options.checked_functions().map_err(|why| Error::new(ErrorKind::Invalid, why))?;
     name_runtimes(&mut config, !functions.is_empty())?;
@@ -49,6 +49,7 @@ pub(super) async fn join(
             if let Some(address) = address {
                 config.address = address;
             }
+            config.port = api.data_plane.api_address.filter(|_| !api.replica.is_worker).map_or(0, |at| at.port());
             config.capacity = options.capacity_or(machine_capacity);
             describe_machine(&mut config, options.data_dir.as_deref());
             for runtime in config.runtimes.values_mut() {
@@ -79,12 +80,17 @@ pub(super) async fn join(
     let range = super::docker::free_range(process, api, &config).await;
     #[cfg(not(feature = "docker"))]
     let range = None;
-    config.labels.insert(api.node_role(member.id).into(), String::new());
+    config.labels.insert(api.node_role().into(), String::new());
     register(api, &mut config, range).await?;
-    if let Some(request) = services::withdrawal(&api.replica.view(), &config)
-        && let Some(status) = api.respond(request).await.failure()
-    {
-        tracing::warn!(error = status.message, "the Node still names the functions of an earlier start");
+    if let Some(request) = services::withdrawal(&api.replica.local_view(), &config) {
+        let (own, mut views) = (Arc::clone(api), api.replica.views.clone());
+        let withdrawal = async move {
+            let is_current = views.wait_for(crate::replica::has_state).await.is_ok();
+            if is_current && let Some(status) = own.respond(request).await.failure() {
+                tracing::warn!(error = status.message, "the Node still names the functions of an earlier start");
+            }
+        };
+        if api.replica.is_current() { withdrawal.await } else { drop(tokio::spawn(withdrawal)) }
     }
     let host = Arc::new(Host {
         node: config.name.clone(),

@@ -24,7 +24,7 @@ pub(super) async fn register(
     range: Option<(Ipv4Addr, u8)>,
 ) -> Result<(), Error> {
     let key = ObjectKey::new(NODES, "", &config.name);
-    if api.replica.view().object(&key).is_none() {
+    if api.replica.local_view().object(&key).is_none() {
         let mut node = json!({
             "kind": "Node", "apiVersion": "v1",
             "metadata": {"name": config.name, "labels": config.labels, "annotations": config.annotations},
@@ -47,7 +47,7 @@ pub(super) async fn register(
             return Err(Error::api(&status));
         }
     }
-    let range = api.replica.view().object(&key).map(|node| node.value(None)["spec"]["podCIDR"].clone());
+    let range = api.replica.local_view().object(&key).map(|node| node.value(None)["spec"]["podCIDR"].clone());
     let range = range.as_ref().and_then(|range| range.as_str()).and_then(|text| text.split_once('/'));
     if let Some((network, prefix)) = range
         && let (Ok(network), Ok(prefix)) = (network.parse(), prefix.parse())

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_node::{NodeConfig, Signal, Supplies, Supply};
+use coracle_os::{Amount, disk, machine};
 #[cfg(feature = "wasm")]
 use coracle_runtime_wasm::NodeMemory;
 use tokio::sync::mpsc;
 
 use crate::images::Images;
 use crate::node::News;
-use crate::{ClusterBuilder, Error, ErrorKind, system};
+use crate::{ClusterBuilder, Error, ErrorKind};
 
 /// By default a member reserves a quarter of the memory for itself and the system, and at most this much.
 const RESERVED_BYTES_MAX: u64 = 2 << 30;
@@ -88,7 +89,7 @@ impl Meter {
     /// The supplies, and the time until the next measurement.
     fn measure(&self) -> (Supplies, Duration) {
         let (mut supplies, mut interval) = (Supplies::new(), INTERVAL_MAX);
-        if let Some((system::Memory { capacity, available }, resident)) = system::memory().zip(system::resident()) {
+        if let Some((Amount { capacity, available }, resident)) = machine::memory().zip(machine::resident()) {
             #[cfg(feature = "wasm")]
             let for_pods = {
                 self.guests.follow_machine(capacity, available, resident);
@@ -108,27 +109,19 @@ impl Meter {
             (Signal::NodeDisk, bytes),
             (Signal::ImageDisk, of_engine),
             (Signal::Inodes, inodes),
-            (Signal::Pids, system::process_ids()),
+            (Signal::Pids, machine::process_ids()),
         ];
         // A file system without a fixed number of inodes reports none.
         let known = others.into_iter().filter_map(|(signal, supply)| Some((signal, supply?)));
+        let known = known.map(|(signal, Amount { capacity, available })| (signal, Supply { capacity, available }));
         supplies.extend(known.filter(|(_, supply)| supply.capacity > 0));
         (supplies, interval)
     }
 }
 
 /// The bytes and the inodes of a folder's file system.
-#[cfg(unix)]
-fn file_system(folder: &Path) -> Option<(Supply, Supply)> {
-    let found = rustix::fs::statvfs(folder).ok()?;
-    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-    let inodes = Supply { capacity: found.f_files, available: found.f_favail };
-    Some((Supply { capacity: bytes(found.f_blocks), available: bytes(found.f_bavail) }, inodes))
-}
-
-#[cfg(not(unix))]
-fn file_system(_folder: &Path) -> Option<(Supply, Supply)> {
-    None
+fn file_system(folder: &Path) -> Option<(Amount, Amount)> {
+    disk::space(folder).ok().map(|space| (space.bytes, space.inodes))
 }
 
 #[cfg(test)]

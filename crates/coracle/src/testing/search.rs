@@ -19,7 +19,7 @@ use crate::{Cluster, ClusterBuilder, Error, Fault, IntoManifest, Manifest};
 const QUIET_PERIOD: Duration = Duration::from_mins(6);
 
 /// Runs a controller through a scenario without faults, and then once for each [`Fault`] at each of its writes and watch events.
-/// After each step, every run must reach the state of the run without faults. `docs/testing.md` is the guide.
+/// After each step, every run must reach the state of the run without faults. `docs/guides/testing.md` is the guide.
 ///
 /// ```
 /// use futures_util::StreamExt as _;

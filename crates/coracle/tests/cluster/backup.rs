@@ -63,7 +63,7 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     assert_eq!(again.to_string(), format!("{} already exists", file.display()));
     create(&cluster, "after").await;
     let (_, seen) = maps(&cluster).await;
-    let (token, authority) = (cluster.token().to_owned(), cluster.ca_certificate().to_owned());
+    let (token, authority) = (cluster.token(), cluster.ca_certificate());
     cluster.shutdown().await;
 
     let (new, keys) = (folder.path().join("new"), folder.path().join("keys"));
@@ -74,7 +74,7 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
         "the cluster's authority is in four, and that of the front proxy in one"
     );
     let cluster = without_nodes().data_dir(&new).start().await.unwrap();
-    assert_eq!((cluster.token(), cluster.ca_certificate()), (token.as_str(), authority.as_str()));
+    assert_eq!((cluster.token(), cluster.ca_certificate()), (token, authority));
     assert_eq!(maps(&cluster).await.0, ["before", "kube-root-ca.crt"]);
     check_expired(&cluster, seen).await;
     create(&cluster, "later").await;

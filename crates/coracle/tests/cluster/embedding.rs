@@ -29,14 +29,14 @@ async fn a_restart_keeps_every_object_as_it_was() {
     }
     cluster.apply(&config_map("map-7", "second")).await.unwrap();
     let before = read(&cluster, "/api/v1/namespaces/default/configmaps").await;
-    let (token, authority) = (cluster.token().to_owned(), cluster.ca_certificate().to_owned());
+    let (token, authority) = (cluster.token(), cluster.ca_certificate());
     cluster.shutdown().await;
 
     let cluster = without_nodes().data_dir(directory.path()).start().await.unwrap();
     let after = read(&cluster, "/api/v1/namespaces/default/configmaps").await;
     assert_eq!(before["items"].as_array().unwrap().len(), 101, "the hundred, and kube-root-ca.crt");
     assert_eq!(before["items"], after["items"]);
-    assert_eq!((cluster.token(), cluster.ca_certificate()), (token.as_str(), authority.as_str()));
+    assert_eq!((cluster.token(), cluster.ca_certificate()), (token, authority));
     cluster.apply(&config_map("map-7", "third")).await.unwrap();
     cluster.shutdown().await;
 }

@@ -395,9 +395,12 @@ async fn a_claim_outlives_the_host_and_a_node_withdraws_what_its_host_has_lost()
 
     let (second, mut contexts) = lending(durable());
     let cluster = second.start().await.unwrap();
-    let metadata = ask(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"].take();
+    let metadata = at_last("the node withdraws the service", PATIENCE, async || {
+        let metadata = ask(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"].take();
+        metadata["labels"]["service.coracle.dev/web"].is_null().then_some(metadata)
+    })
+    .await;
     assert_eq!(metadata["annotations"]["coracle.dev/functions"], "docker.io/library/lent:latest");
-    assert!(metadata["labels"]["service.coracle.dev/web"].is_null(), "{metadata}");
     assert_eq!(next(&mut contexts).await.read_to_string("/data/kept").await.unwrap(), "yes");
     cluster.shutdown().await;
 }

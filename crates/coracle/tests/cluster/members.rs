@@ -94,6 +94,16 @@ async fn what_is_written_through_one_member_is_read_through_every_other_at_once(
     cluster.shutdown().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_member_takes_the_lead_right_after_the_leader_has_died() {
+    for (seed, next) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+        let cluster = three().clock(coracle::ClusterClock::Virtual).seed(seed).start().await.unwrap();
+        cluster.member(3).lead().await.unwrap();
+        cluster.member(3).kill();
+        cluster.member(next).lead().await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn a_cluster_survives_the_loss_of_any_member_and_takes_it_back() {
     let cluster = three().start().await.unwrap();

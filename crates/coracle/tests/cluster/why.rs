@@ -292,12 +292,14 @@ async fn each_fact_needs_the_callers_own_permission() {
         for (step, (_, fact)) in steps.iter().enumerate() {
             assert_eq!(told.contains(fact), step < granted, "{fact} with {resources}: {told}");
         }
+        let own = format!("{:?}", ask::<Overview>(&cluster, Some("jane"), "status?namespace=default").await.unwrap());
+        assert_eq!(own.contains("password"), resources.contains("pods/log"), "{resources}: {own}");
     }
     assert_eq!((why("absent").await.unwrap_err(), why("web/scale").await.unwrap_err()), (404, 400));
     let all: Overview = ask(&cluster, Some("jane"), "status").await.unwrap();
     assert!(all.members.is_none() && all.machine.is_none() && all.nodes.is_none() && all.pods.is_none(), "{all:?}");
     let own: Overview = ask(&cluster, Some("jane"), "status?namespace=default").await.unwrap();
-    assert_eq!(own.pods.unwrap().unwell[0].cause, "Container c exits with code 1.");
+    assert!(own.pods.unwrap().unwell[0].cause.starts_with("Container c exits with code 1 after it prints"));
     assert_eq!(ask::<Explanation>(&cluster, None, "why?kind=secret&name=web").await.unwrap_err(), 400);
 }
 
@@ -395,4 +397,28 @@ async fn a_stateful_set_that_waits_for_a_name_does_not_blame_the_api_server() {
     let found = why(&cluster, "sts").await;
     let cause = "Pod web-0 waits: a pod that does not belong to this StatefulSet has its name.";
     assert_eq!((found.verdict, &*found.cause), (Verdict::Waiting, cause));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_from_before_its_accounts_pull_secret_needs_a_restart() {
+    let script = Script::pull_error(format!("{0} unauthorized; {0} denied", "long ".repeat(80)).as_str());
+    let cluster = builder().fake_nodes(1).script("web:1", script).start().await.unwrap();
+    plant(&cluster, &pod("image: 'web:1'", "")).await;
+    let found = why(&cluster, "pod").await;
+    assert!(found.details[1].ends_with("denied.") && found.advice[0].command.is_none(), "{found:#?}");
+    plant(
+        &cluster,
+        "{apiVersion: v1, kind: ServiceAccount, metadata: {name: default}, imagePullSecrets: [{name: login}]}",
+    )
+    .await;
+    assert!(why(&cluster, "pod").await.advice[0].text.starts_with("Restart the workload"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_a_probe_nor_a_full_node_is_blamed_in_the_first_seconds() {
+    let cluster = with_guests().node_capacity(1_000, 1 << 30, 10).start().await.unwrap();
+    let container = "image: 'idle:1', resources: {requests: {cpu: 600m}}, readinessProbe: {tcpSocket: {port: 81}, periodSeconds: 1}";
+    cluster.apply(workload("Deployment", &spec(container, ""), "replicas: 2").as_str()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(why(&cluster, "deployment").await.cause, "Container c runs and is not ready yet.");
 }

@@ -12,13 +12,16 @@ fn source() -> (tempfile::TempDir, BackupSource) {
 }
 
 fn saved(source: &BackupSource, passphrase: Option<&str>) -> Vec<u8> {
-    source.save(STATE, (7, 3), "uid".into(), Timestamp::from_secs(1), passphrase).unwrap().flatten().collect()
+    source.save(STATE, (7, 3), "uid".into(), Timestamp::from_secs(1), passphrase).unwrap().finish().concat()
 }
 
 fn opened(file: &[u8], key: &BackupKey) -> Result<BackupContents, String> {
     let (head, bytes, rest) = BackupHead::decode(file).map_err(|error| error.to_string())?;
     let sealer = head.sealer(key).map_err(|error| error.to_string())?;
-    open_contents(bytes, rest, &sealer).map_err(|error| error.to_string())
+    let mut sections = BackupSections::new(bytes, Box::new(io::Cursor::new(rest.to_vec())), sealer);
+    let contents = sections.contents().map_err(|error| error.to_string())?;
+    assert!(!sections.next_section().map_err(|error| error.to_string())?);
+    Ok(contents)
 }
 
 #[test]
@@ -46,7 +49,7 @@ fn a_backup_that_was_saved_survives_a_power_cut() {
     for seed in 0..20 {
         let disk = crate::faults::Forgetful::new(seed);
         let pieces = source.save(STATE, (7, 3), "uid".into(), Timestamp::EPOCH, None).unwrap();
-        write_backup_on(&*disk.files(), Path::new("/a.backup"), pieces).unwrap();
+        write_backup_on(&*disk.files(), Path::new("/a.backup"), pieces.finish().into_iter().map(Ok)).unwrap();
         disk.cut_power();
         opened(&disk.bytes(Path::new("/a.backup")), &BackupKey::Found).unwrap();
     }
@@ -88,17 +91,17 @@ fn pieces_cannot_be_left_out_exchanged_or_taken_from_another_backup() {
     let (folder, source) = source();
     let key = BackupKey::File(folder.path().join("data.key"));
     let large = BackupSource { identity: vec![("a".into(), "x".repeat(3 * PIECE_BYTES))], ..source };
-    let pieces =
-        || -> Vec<Bytes> { large.save(STATE, (1, 1), "uid".into(), Timestamp::EPOCH, None).unwrap().collect() };
+    let pieces = || -> Vec<Bytes> { large.save(STATE, (1, 1), "uid".into(), Timestamp::EPOCH, None).unwrap().finish() };
     let (good, other) = (pieces(), pieces());
-    assert_eq!(good.len(), 5, "a head and four pieces");
+    assert_eq!(good.len(), 6, "a head, four pieces and the end");
     let reads = |pieces: &[&Bytes]| opened(&pieces.iter().flat_map(|piece| piece.to_vec()).collect::<Vec<_>>(), &key);
-    let [head, a, b, c, d] = &good[..] else { unreachable!() };
-    reads(&[head, a, b, c, d]).unwrap();
+    let [head, a, b, c, d, end] = &good[..] else { unreachable!() };
+    reads(&[head, a, b, c, d, end]).unwrap();
+    reads(&[head, a, b, c, d]).unwrap_err();
     for wrong in [vec![head, a, c, d], vec![head, b, a, c, d], vec![head, a, b, c], vec![head, a, &other[2], c, d]] {
-        reads(&wrong).unwrap_err();
+        reads(&[wrong, vec![end]].concat()).unwrap_err();
     }
-    reads(&[&other[0], a, b, c, d]).unwrap_err();
+    reads(&[&other[0], a, b, c, d, end]).unwrap_err();
 }
 
 /// A change of these bytes needs a new format number.
@@ -123,7 +126,7 @@ fn a_file_of_another_kind_or_of_a_newer_version_is_said_to_be_so() {
     let mut file = saved(&source, None);
     file[MAGIC.len()] = BackupHead::FORMAT + 1;
     let error = opened(&file, &BackupKey::Found).unwrap_err();
-    assert_eq!(error, "it was saved by a newer version of Coracle (format 3)");
+    assert_eq!(error, "it was saved by a newer version of Coracle (format 4)");
     file[MAGIC.len()] = 1;
     let error = opened(&file, &BackupKey::Found).unwrap_err();
     assert_eq!(error, "it was saved by an unreleased version of Coracle (format 1)");

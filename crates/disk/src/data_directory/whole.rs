@@ -151,13 +151,12 @@ pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), 
         let message = format!("{} is not deleted: it is not a cluster's data directory", directory.display());
         return Err(Error::new(ErrorKind::Invalid, message));
     }
-    let _locks = lock_members_on(files, directory)?;
-    remove_all(files, directory)
+    remove_all(files, directory, lock_members_on(files, directory)?)
 }
 
 /// Removes a directory and the file of its keys. The cluster's mark and the pointer to the keys go last, so an interrupted removal can
 /// be repeated.
-fn remove_all(files: &dyn Files, directory: &Path) -> Result<(), Error> {
+fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Result<(), Error> {
     let removed = |path: &Path| match files.remove(path) {
         Err(error) if error.kind() != NotFound => Err(Error::file("delete", path, error)),
         _ => Ok(()),
@@ -174,6 +173,8 @@ fn remove_all(files: &dyn Files, directory: &Path) -> Result<(), Error> {
     }
     removed(&directory.join(POINTER))?;
     synced(directory)?;
+    // On Windows a removed file may stay in its folder while it is open.
+    drop(locks);
     removed(directory)
 }
 
@@ -235,7 +236,7 @@ fn check_vacant_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
 /// Deletes the leftovers of an interrupted restore: the name is used for nothing else.
 fn discard(files: &dyn Files, unfinished: &Path) {
     if files.is_there(unfinished)
-        && let Err(error) = remove_all(files, unfinished)
+        && let Err(error) = remove_all(files, unfinished, Vec::new())
     {
         tracing::warn!(%error, "what an interrupted restore left cannot be deleted");
     }

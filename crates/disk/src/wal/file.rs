@@ -401,13 +401,18 @@ impl LogFile {
     }
 
     /// Puts a new file with the head and the kept contents in the place of the log. On an error the log is as it was.
-    fn replace(&self, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
+    fn replace(&mut self, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
         let path = self.path.with_extension(UNFINISHED);
         let written = self.write_new(&path, sealer, kept);
+        // Only some of Windows' file systems replace a file that is open.
+        let was_closed = cfg!(windows) && self.out.take().is_some();
         let replaced = written.and_then(|new| self.files.rename(&path, &self.path).map(|()| new));
         if replaced.is_err() {
             // On a full disk it would be in the way of the log.
             let _ = self.files.remove(&path);
+            if was_closed {
+                self.out = Some(self.files.open(&self.path, Access::Change)?);
+            }
         }
         replaced
     }

@@ -72,11 +72,11 @@ fn secs(seconds: u64) -> Duration {
 }
 
 #[test]
-fn who_is_in_the_list_joins_as_a_learner() {
+fn a_full_member_joins_as_a_learner_and_a_worker_stays_outside() {
     let mut setting = Setting::new(&[1], &[], &[(1, AUTO), (2, AUTO), (3, Wants::Worker)]);
     assert_eq!(setting.look(), "2 Learner");
     let mut setting = Setting::new(&[1], &[2], &[(1, AUTO), (2, AUTO), (3, Wants::Worker)]);
-    assert_eq!(setting.look(), "3 Learner");
+    assert_eq!(setting.look(), "nothing");
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn the_second_member_stays_a_learner_and_with_the_third_both_become_voters() {
 
 #[test]
 fn workers_and_spares_do_not_vote_unless_they_are_asked_to() {
-    let mut setting = Setting::new(&[1], &[2, 3], &[(1, AUTO), (2, AUTO), (3, Wants::Worker)]);
+    let mut setting = Setting::new(&[1], &[2], &[(1, AUTO), (2, AUTO), (3, Wants::Worker)]);
     assert_eq!(setting.after(secs(3600)), "nothing");
     let mut setting = Setting::new(&[1, 2, 3], &[4], &[(1, AUTO), (2, AUTO), (3, AUTO), (4, AUTO)]);
     assert_eq!(setting.after(secs(3600)), "nothing");
@@ -102,7 +102,7 @@ fn workers_and_spares_do_not_vote_unless_they_are_asked_to() {
     let mut setting = Setting::new(&[1], &[2], &[(1, AUTO), (2, Wants::Voter)]);
     assert_eq!(setting.after(secs(5)), "2 Voter");
     let mut setting = Setting::new(&[1, 2, 3], &[], &[(1, AUTO), (2, Wants::Worker), (3, AUTO)]);
-    assert_eq!(setting.look(), "2 Learner");
+    assert_eq!(setting.look(), "2 Outside");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Creates Kubernetes' default roles and bindings, and restores the parts that an update removed.
 //!
-//! They are those of the user-facing roles and of the components that Coracle has. A role whose annotation
+//! They lack only the roles of single controllers, and the bindings of components. A role whose annotation
 //! `rbac.authorization.kubernetes.io/autoupdate` is `false` is left as it is. Source: Kubernetes' bootstrap policy and its
 //! reconciliation.
 
@@ -150,7 +150,10 @@ fn rule(rule: &Rule) -> Value {
     let texts = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
     match *rule {
         Rule::On(verbs, group, resources) => {
-            json!({"verbs": texts(verbs), "apiGroups": [group], "resources": texts(resources)})
+            json!({"verbs": texts(verbs), "apiGroups": texts(group), "resources": texts(resources)})
+        }
+        Rule::Named(verbs, group, resource, name) => {
+            json!({"verbs": texts(verbs), "apiGroups": [group], "resources": [resource], "resourceNames": [name]})
         }
         Rule::At(verbs, paths) => json!({"verbs": texts(verbs), "nonResourceURLs": texts(paths)}),
     }

@@ -9,6 +9,7 @@ use coracle_raft::{Config, MemberId, PersistId};
 use coracle_store::StoreOptions;
 
 use super::*;
+use crate::Wants;
 use crate::{AutopilotOptions, ControlPlaneOptions, PeerMessage, Restored, SNAPSHOT_AFTER_BYTES};
 
 /// Three members on a network that loses nothing.

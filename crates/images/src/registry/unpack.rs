@@ -123,6 +123,7 @@ impl Tree {
             match part {
                 Component::CurDir | Component::RootDir => {}
                 Component::Normal(name) if level < LEVELS_MAX => {
+                    coracle_os::names::check(name)?;
                     make_folder(&place)?;
                     place.push(name);
                 }
@@ -159,6 +160,9 @@ impl Tree {
         remove(&place)?;
         match (kind, source) {
             (_, Some(source)) if fs::symlink_metadata(&source)?.is_file() => fs::hard_link(source, place),
+            (EntryType::Symlink, _) if cfg!(windows) => {
+                Err(io::Error::other("links in images are not supported on Windows"))
+            }
             (EntryType::Symlink, _) => entry.unpack(place).map(drop),
             (EntryType::Regular | EntryType::GNUSparse, _) => io::copy(entry, &mut File::create_new(place)?).map(drop),
             _ => Ok(()),

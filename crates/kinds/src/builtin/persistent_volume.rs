@@ -199,7 +199,20 @@ fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
+/// The old spec of a local volume with the new spec's node. Such a volume may change its node together with its affinity.
+fn after_move(spec: &Value, old: &Value) -> Option<Value> {
+    let (node, before) = (spec["csi"]["volumeAttributes"]["node"].as_str()?, &old["csi"]["volumeAttributes"]["node"]);
+    (old["csi"]["driver"] == storage::LOCAL_DRIVER && before.as_str()? != node).then(|| {
+        let mut moved = old.clone();
+        moved["csi"]["volumeAttributes"]["node"] = node.into();
+        moved["nodeAffinity"] = storage::affinity_to(node);
+        moved
+    })
+}
+
 fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    let moved = after_move(spec, old);
+    let old = moved.as_ref().unwrap_or(old);
     if SOURCES.iter().any(|source| !same(&spec[source], &old[source])) {
         causes.forbidden(
             &path.child("persistentvolumesource"),

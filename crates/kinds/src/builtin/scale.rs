@@ -8,6 +8,8 @@ use crate::rules::Check::Nonnegative;
 use crate::rules::{Cell, Column, Rules, default, field};
 use crate::strategy::Strategy;
 use crate::validation::field::{Causes, FieldPath};
+use crate::validation::label::check_labels;
+use crate::validation::meta::check_annotations;
 use crate::{descriptions, table};
 
 const SCALE_COLUMNS: &[Column] = &[
@@ -41,10 +43,12 @@ impl Strategy for BindingStrategy {
             causes.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
         }
         causes.text(target, &path, "name").required();
+        let (metadata, at) = (&object["metadata"], FieldPath::new("metadata"));
+        check_labels(&metadata["labels"], &at.child("labels"), causes);
+        check_annotations(&metadata["annotations"], &at.child("annotations"), causes);
         // The pod gets the annotations of its binding, and these are fixed at its creation.
-        for name in outgoing::ANNOTATIONS.into_iter().filter(|name| !object["metadata"]["annotations"][name].is_null())
-        {
-            causes.forbidden(&FieldPath::new("metadata").child("annotations").key(name), "may not be set by a binding");
+        for name in outgoing::ANNOTATIONS.into_iter().filter(|name| !metadata["annotations"][name].is_null()) {
+            causes.forbidden(&at.child("annotations").key(name), "may not be set by a binding");
         }
     }
 }

@@ -211,7 +211,8 @@ impl Node {
                 map.retain(|name, value| {
                     let Some(child) = self.child(name) else { return true };
                     child.fill(value, drops_nulls, added);
-                    !drops_nulls || child.nullable || !value.is_null()
+                    // Validation passes a null without a type, and Kubernetes drops it at each read.
+                    !(drops_nulls || child.kind.is_empty()) || child.nullable || !value.is_null()
                 });
             }
             _ => {}

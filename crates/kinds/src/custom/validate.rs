@@ -102,6 +102,12 @@ impl Validator {
         }
         node.each_child(value, old, at, &mut |child, value, old, at| self.check(child, value, old, at));
         for keyword in &node.keywords {
+            if let Keyword::MultipleOf(bound) | Keyword::Minimum(bound, _) | Keyword::Maximum(bound, _) = keyword
+                && node.kind == "integer"
+                && bound.as_f64().is_some_and(|bound| bound.fract() != 0.0)
+            {
+                self.unplaced(&format!("boundary value must be of type integer (default format) in {}", at.dotted()));
+            }
             self.keyword(keyword, value, at);
         }
         let repeated = duplicates(node, value);
@@ -146,10 +152,17 @@ impl Validator {
             (Keyword::Float, _) if value.as_f64().is_some_and(|number| (number as f32).is_infinite()) => {
                 self.unplaced(&format!("Checked value must be of type number with format float in {}", at.dotted()));
             }
-            (Keyword::MultipleOf(factor), Value::Number(number)) if !is_multiple(number, factor) => {
-                self.invalid(at, value, &format!("should be a multiple of {factor}"));
+            (Keyword::MultipleOf(factor), Value::Number(number)) => {
+                let factor = in_type_of(number, factor);
+                if factor.as_f64() <= Some(0.0) {
+                    let why = format!("factor MultipleOf declared for {} must be positive: {factor}", at.dotted());
+                    self.push(invalid_cause(&at.dotted(), &factor.into(), &why));
+                } else if !is_multiple(number, &factor) {
+                    self.invalid(at, value, &format!("should be a multiple of {factor}"));
+                }
             }
             (Keyword::Minimum(bound, exclusive) | Keyword::Maximum(bound, exclusive), Value::Number(number)) => {
+                let bound = &in_type_of(number, bound);
                 let (order, word) = match keyword {
                     Keyword::Minimum(..) => (compare(number, bound), "greater"),
                     _ => (compare(bound, number), "less"),
@@ -278,6 +291,12 @@ fn duplicates<'a>(node: &Node, list: &'a Value) -> Vec<(usize, &'a Value)> {
     list.iter().enumerate().filter(|(_, item)| !seen.insert(node.identity(item))).take(CAUSES_MAX).collect()
 }
 
+/// Kubernetes drops a bound's fraction when it checks a whole number. So `multipleOf: 0.5` refuses every whole number.
+fn in_type_of(number: &Number, bound: &Number) -> Number {
+    let fraction = bound.as_f64().filter(|_| number.is_i64() && bound.is_f64());
+    fraction.map_or_else(|| bound.clone(), |bound| (bound as i64).into())
+}
+
 fn compare(left: &Number, right: &Number) -> Ordering {
     match (left.as_i64(), right.as_i64()) {
         (Some(left), Some(right)) => left.cmp(&right),
@@ -287,7 +306,7 @@ fn compare(left: &Number, right: &Number) -> Ordering {
 
 fn is_multiple(number: &Number, factor: &Number) -> bool {
     if let (Some(number), Some(factor)) = (number.as_i64(), factor.as_i64()) {
-        return factor > 0 && number % factor == 0;
+        return number % factor == 0;
     }
     // Decimal fractions are not exact in binary: 0.3 is a multiple of 0.1.
     let quotient = number.as_f64().unwrap_or(0.0) / factor.as_f64().unwrap_or(0.0);

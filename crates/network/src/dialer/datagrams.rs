@@ -44,7 +44,7 @@ async fn dial_endpoint(
         return Ok((dns::connect(plane), None));
     }
     let open = count(plane, to);
-    let (candidates, _) = candidates(&mut Hold::new(plane, &to.service), to).await?;
+    let (candidates, _) = candidates(plane, &mut Hold::new(plane, &to.service), to).await?;
     let affinity = candidates.affinity;
     let mut last = OpenError("connection refused".into());
     for endpoint in plane.turns.order(to, candidates, Instant::now()) {

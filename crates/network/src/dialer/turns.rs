@@ -5,22 +5,34 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use coracle_api::ObjectKey;
+use coracle_api::{ObjectKey, Revision};
+use coracle_store::View;
 use tokio::time::Instant;
 
-use super::ServicePort;
-use super::endpoints::{Candidates, Endpoint};
+use super::endpoints::{self, Candidates, Endpoint, Unroutable};
+use super::{Protocol, ServicePort, Via};
 
 /// How many services' turns are remembered; beyond, all begin anew.
 const TURNS_MAX: usize = 10_000;
 /// How many clients' endpoints are remembered; beyond, those whose time is over are forgotten, and all if none is.
 const CLIENTS_MAX: usize = 65_536;
+/// How many endpoints are remembered until the cluster's next change; beyond, all are read again.
+const KNOWN_MAX: usize = 16_384;
 
 /// A member's load-balancing state: each Service's next endpoint, and the clients with session affinity.
 #[derive(Debug, Default)]
 pub struct Turns {
-    turns: Mutex<BTreeMap<ObjectKey, usize>>,
+    positions: Mutex<BTreeMap<ObjectKey, usize>>,
     clients: Mutex<BTreeMap<(ObjectKey, String), Stay>>,
+    known: Mutex<Known>,
+}
+
+/// The candidates that clients have asked for at one revision. A proxy asks for each request, and a host for each call.
+#[derive(Debug, Default)]
+struct Known {
+    revision: Revision,
+    ports: BTreeMap<(ObjectKey, u16, Protocol), Vec<(Via, Candidates)>>,
+    endpoints: usize,
 }
 
 /// The endpoint that a client stays with, and until when.
@@ -31,6 +43,24 @@ struct Stay {
 }
 
 impl Turns {
+    /// The endpoints that a connection may be tried at.
+    pub(super) fn candidates(&self, view: &View, to: &ServicePort) -> Result<Candidates, Unroutable> {
+        let lock = || self.known.lock().expect("nothing panics while it holds the lock");
+        let (key, known) = ((to.service.clone(), to.port, to.protocol), lock());
+        let ways = known.ports.get(&key).filter(|_| known.revision == view.revision());
+        if let Some((_, candidates)) = ways.into_iter().flatten().find(|(via, _)| *via == to.via) {
+            return Ok(candidates.clone());
+        }
+        drop(known);
+        let (candidates, mut known) = (endpoints::candidates(view, to)?, lock());
+        if known.revision != view.revision() || known.endpoints >= KNOWN_MAX {
+            *known = Known { revision: view.revision(), ..Known::default() };
+        }
+        known.endpoints += candidates.endpoints.len();
+        known.ports.entry(key).or_default().push((to.via.clone(), candidates.clone()));
+        Ok(candidates)
+    }
+
     /// Puts the endpoints into the order in which they are tried: first the one that the client stays with, or else the next in turn.
     pub(super) fn order(&self, to: &ServicePort, candidates: Candidates, now: Instant) -> Vec<Endpoint> {
         let Candidates { mut endpoints, affinity } = candidates;
@@ -63,7 +93,7 @@ impl Turns {
     }
 
     fn next(&self, service: &ObjectKey) -> usize {
-        let mut turns = self.turns.lock().expect("nothing panics while it holds the lock");
+        let mut turns = self.positions.lock().expect("nothing panics while it holds the lock");
         if turns.len() >= TURNS_MAX && !turns.contains_key(service) {
             turns.clear();
         }

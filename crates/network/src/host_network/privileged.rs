@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::io;
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -18,14 +18,16 @@ use tokio::io::{
     AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
     BufStream,
 };
+use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
+use super::queue::Queue;
 use super::tracking::Tracking;
-use super::{lock, tools};
+use super::{Condition, lock, tools};
 use crate::Range;
 
 /// How long a helper may take to greet, and to exit.
@@ -58,6 +60,12 @@ pub(super) enum Order {
     RemoveRoute(Range),
     /// Look up the original destination of a redirected datagram.
     OriginalDestination { client: SocketAddrV4, redirected_to: SocketAddrV4 },
+    /// Give the next connection between these ends the client's address.
+    Translate { own: SocketAddrV4, to: SocketAddrV4, client: Ipv4Addr },
+    /// Add the rules that send marked packets to the queue, unless they exist.
+    AddQueueRules,
+    /// Connect to this port of the loopback, and relay the queue's packets and verdicts there. The answer is the connection's source.
+    RelayQueue(u16),
 }
 
 /// Carries out orders.
@@ -76,18 +84,46 @@ impl Work {
             Order::AddRoute(range) => tools::add_route(range).await.map(nothing),
             Order::RemoveRoute(range) => tools::remove_route(range).await.map(nothing),
             Order::OriginalDestination { client, redirected_to } => {
-                self.original_destination(client, redirected_to).map(|to| to.to_string())
+                self.tracking(|it| it.original_destination(client, redirected_to)).map(|to| to.to_string())
+            }
+            Order::Translate { own, to, client } => self.tracking(|it| it.translate(own, to, client)).map(nothing),
+            Order::AddQueueRules => tools::add_queue_rules().await.map(nothing),
+            Order::RelayQueue(port) => {
+                let (queue, stream) = (Queue::bind()?, TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?);
+                let source = stream.local_addr()?;
+                tokio::spawn(relay(queue, stream));
+                Ok(source.to_string())
             }
         }
     }
 
-    fn original_destination(&self, client: SocketAddrV4, redirected_to: SocketAddrV4) -> io::Result<SocketAddr> {
-        let mut tracking = self.tracking.lock().unwrap_or_else(PoisonError::into_inner);
-        if tracking.is_none() {
-            *tracking = Some(Tracking::open()?);
+    fn tracking<T>(&self, ask: impl FnOnce(&Tracking) -> io::Result<T>) -> io::Result<T> {
+        match &mut *self.tracking.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(tracking) => ask(tracking),
+            none => ask(none.insert(Tracking::open()?)),
         }
-        let asked = tracking.as_ref().map(|tracking| tracking.original_destination(client, redirected_to));
-        asked.unwrap_or_else(|| Err(io::ErrorKind::NotConnected.into()))
+    }
+}
+
+/// The kernel checks the privilege for each verdict, so a helper cannot give the queue's socket away.
+async fn relay(queue: Queue, mut stream: TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let (input, mut output) = stream.split();
+    let packets = async {
+        loop {
+            send(&mut output, &queue.next().await?).await?;
+        }
+    };
+    let verdicts = async {
+        let mut input = BufReader::new(input);
+        while let Some((id, verdict)) = receive(&mut input).await? {
+            queue.decide(id, verdict).await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = packets => ended,
+        ended = verdicts => ended,
     }
 }
 
@@ -110,6 +146,9 @@ pub struct Privileged {
     helper: tokio::sync::Mutex<Option<Helper>>,
     /// Why there is no helper, as far as one was asked for.
     missing: Mutex<Option<String>>,
+    /// One member of the process routes the host for all, and the others copy its condition.
+    pub(super) holder: tokio::sync::Mutex<()>,
+    pub(super) condition: watch::Sender<Option<Condition>>,
 }
 
 impl Privileged {
@@ -117,7 +156,8 @@ impl Privileged {
     pub fn new(helpers: Option<Box<dyn Helpers>>) -> Self {
         let own = tools::is_privileged();
         let missing = Mutex::new((!own).then(no_privilege));
-        Self { own, work: Work::default(), helpers, helper: tokio::sync::Mutex::default(), missing }
+        let (helper, holder, condition) = Default::default();
+        Self { own, work: Work::default(), helpers, helper, missing, holder, condition }
     }
 
     /// Why neither this process nor a helper can change the host's network, as a sentence; `None` where one can.
@@ -171,9 +211,6 @@ impl Privileged {
         client: SocketAddrV4,
         redirected_to: SocketAddrV4,
     ) -> io::Result<SocketAddr> {
-        if self.own {
-            return self.work.original_destination(client, redirected_to);
-        }
         let answer = self.carry_out(Order::OriginalDestination { client, redirected_to }).await?;
         answer.parse().map_err(io::Error::other)
     }
@@ -307,11 +344,11 @@ impl Made {
     /// Remembers an order's changes, whether or not all of it succeeds.
     fn follow(&mut self, order: &Order) {
         match order {
-            Order::Apply(_) => self.table = true,
+            Order::Apply(_) | Order::AddQueueRules => self.table = true,
             Order::Remove => self.table = false,
             Order::AddRoute(range) => _ = self.routes.insert(*range),
             Order::RemoveRoute(range) => _ = self.routes.remove(range),
-            Order::List | Order::OriginalDestination { .. } => {}
+            Order::List | Order::OriginalDestination { .. } | Order::Translate { .. } | Order::RelayQueue(_) => {}
         }
     }
 
@@ -344,7 +381,7 @@ impl Made {
 }
 
 /// Writes a message: JSON on a line.
-async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+pub(super) async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');
     to.write_all(&line).await?;
@@ -352,7 +389,7 @@ async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> i
 }
 
 /// Reads a message; `None` at the end.
-async fn receive<T: DeserializeOwned>(from: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<T>> {
+pub(super) async fn receive<T: DeserializeOwned>(from: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<T>> {
     let mut line = Vec::new();
     from.take(MESSAGE_MAX).read_until(b'\n', &mut line).await?;
     match line.split_last() {

@@ -1,39 +1,135 @@
 //! Receives the connections and datagrams that the table redirects from the host and its containers, with their original destinations.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::io::IoSliceMut;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsRawFd as _;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_runtime::{ByteStream, OpenError};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, setsockopt, sockopt};
 use socket2::{Domain, SockRef, Socket, Type};
-use tokio::io::Interest;
+use tokio::io::{BufReader, Interest};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::Privileged;
+use super::privileged::{self, Order, Privileged};
+use super::queue::{Syn, Verdict};
 use crate::DataPlane;
 use crate::accept;
 use crate::carry::both_ways;
-use crate::dialer::{self, DATAGRAM_MAX, Protocol};
+use crate::dialer::{self, DATAGRAM_MAX, Meant, Protocol};
 use crate::dns;
-use crate::services::{Flow, Flows};
+use crate::scale_to_zero::is_scaled;
+use crate::services::{Ends, Flow, Flows};
 
 /// How many connections there are at a time; more wait in the operating system's queue.
 const CONNECTIONS_MAX: usize = 8192;
 /// How many questions to the DNS are worked on at a time; more are lost, and clients ask again.
 const QUESTIONS_MAX: usize = 1024;
+/// How many handshakes wait for their backend or their client. The listener accepts further ones before it dials.
+const HANDSHAKES_MAX: usize = 512;
+/// How long a backend's connection waits for a client to finish its handshake.
+const HANDSHAKE_WAIT: Duration = Duration::from_secs(5);
+
+/// The unfinished handshakes. The backend answers before the client's `connect` does, so a closed port refuses it.
+#[derive(Default)]
+pub(super) struct Handshakes(Mutex<Backends>);
+
+/// `None` while the dial lasts. The guard ends the wait for the client.
+type Backends = BTreeMap<Ends, Option<(ByteStream, DropGuard)>>;
+
+impl Handshakes {
+    fn backends(&self) -> MutexGuard<'_, Backends> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts a task that gives the queue its verdicts, until `closed` or the helper's end.
+    pub(super) async fn follow(
+        self: Arc<Self>,
+        plane: Arc<DataPlane>,
+        privileged: &Privileged,
+        closed: CancellationToken,
+    ) -> io::Result<JoinHandle<()>> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let source = privileged.carry_out(Order::RelayQueue(listener.local_addr()?.port())).await?;
+        let (mut stream, peer) = timeout(HANDSHAKE_WAIT, listener.accept()).await??;
+        if peer.to_string() != source {
+            return Err(io::Error::other("another program has connected to the port for the queue"));
+        }
+        stream.set_nodelay(true)?;
+        Ok(tokio::spawn(async move {
+            let ((input, mut output), (verdicts, mut decided)) = (stream.split(), mpsc::channel(HANDSHAKES_MAX));
+            let reading = async {
+                let mut input = BufReader::new(input);
+                while let Ok(Some(syn)) = privileged::receive::<Syn>(&mut input).await {
+                    if let Some(verdict) = self.begin(&plane, syn) {
+                        let _ = verdicts.send((syn.id, verdict)).await;
+                    } else {
+                        let deciding = Arc::clone(&self).decide(Arc::clone(&plane), syn, verdicts.clone());
+                        tokio::spawn(closed.clone().run_until_cancelled_owned(deciding));
+                    }
+                }
+            };
+            let writing = async {
+                while let Some(verdict) = decided.recv().await
+                    && privileged::send(&mut output, &verdict).await.is_ok()
+                {}
+            };
+            tokio::select! {
+                () = reading => {}
+                () = writing => {}
+                () = closed.cancelled() => {}
+            }
+        }))
+    }
+
+    /// The verdict of a SYN that needs no dial. Any other SYN gets an entry.
+    fn begin(&self, plane: &DataPlane, Syn { from, to, .. }: Syn) -> Option<Verdict> {
+        // The start of a pod may take longer than a client waits for its `connect`.
+        let meant = dialer::meant(plane, from.ip(), to, Protocol::Tcp);
+        let may_start = matches!(meant, Meant::Service(port) if is_scaled(plane, &port.service));
+        let mut backends = self.backends();
+        match backends.get(&(from, to)) {
+            // The client has repeated its SYN.
+            Some(None) => Some(Verdict::Drop),
+            None if !may_start && backends.len() < HANDSHAKES_MAX => {
+                backends.insert((from, to), None);
+                None
+            }
+            _ => Some(Verdict::Accept),
+        }
+    }
+
+    async fn decide(self: Arc<Self>, plane: Arc<DataPlane>, syn: Syn, verdicts: mpsc::Sender<(u32, Verdict)>) {
+        let (ends, taken) = ((syn.from, syn.to), CancellationToken::new());
+        let Some(backend) = dial(&plane, syn.from.ip(), syn.to).await else {
+            self.backends().remove(&ends);
+            let _ = verdicts.send((syn.id, Verdict::Refuse)).await;
+            return;
+        };
+        self.backends().insert(ends, Some((backend, taken.clone().drop_guard())));
+        let _ = verdicts.send((syn.id, Verdict::Accept)).await;
+        if timeout(HANDSHAKE_WAIT, taken.cancelled()).await.is_err() {
+            self.backends().remove(&ends);
+        }
+    }
+}
 
 /// The sockets that the table leads to.
 #[derive(Debug)]
 pub(super) struct Sockets {
     connections: TcpListener,
     datagrams: Arc<UdpSocket>,
+    /// It does not listen, so the kernel refuses its clients.
+    closed: tokio::net::TcpSocket,
 }
 
 impl Sockets {
@@ -46,17 +142,30 @@ impl Sockets {
         let datagrams = Arc::new(datagram_socket()?);
         setsockopt(&datagrams, sockopt::Ipv4OrigDstAddr, &true).map_err(io::Error::from)?;
         let connections = TcpListener::from_std(connections.into())?;
-        Ok(Self { connections, datagrams })
+        let closed = tokio::net::TcpSocket::new_v4()?;
+        closed.bind(any(0))?;
+        Ok(Self { connections, datagrams, closed })
     }
 
-    /// The ports: of connections, of datagrams.
-    pub(super) fn ports(&self) -> io::Result<(u16, u16)> {
-        Ok((self.connections.local_addr()?.port(), self.datagrams.local_addr()?.port()))
+    /// The ports: of connections, of datagrams, of refused connections.
+    pub(super) fn ports(&self) -> io::Result<[u16; 3]> {
+        Ok([self.connections.local_addr()?, self.datagrams.local_addr()?, self.closed.local_addr()?]
+            .map(|at| at.port()))
     }
 
     /// Serves redirected traffic until `closed`.
-    pub(super) async fn serve(self, plane: Arc<DataPlane>, privileged: Arc<Privileged>, closed: CancellationToken) {
-        let connections = accept(&plane, &self.connections, &closed);
+    pub(super) async fn serve(
+        self,
+        plane: Arc<DataPlane>,
+        privileged: Arc<Privileged>,
+        handshakes: Arc<Handshakes>,
+        closed: CancellationToken,
+    ) {
+        let serve = |stream, from| {
+            let (plane, handshakes, closed) = (Arc::clone(&plane), Arc::clone(&handshakes), closed.clone());
+            async move { _ = closed.run_until_cancelled(join(&plane, &handshakes, stream, from)).await }
+        };
+        let connections = accept::connections(&self.connections, CONNECTIONS_MAX, &closed, serve);
         let datagrams = receive(&plane, &self.datagrams, &privileged, &closed);
         tokio::select! {
             () = connections => {}
@@ -77,40 +186,33 @@ fn datagram_socket() -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-async fn accept(plane: &Arc<DataPlane>, listener: &TcpListener, closed: &CancellationToken) {
-    let serve = |stream, from: SocketAddr| {
-        let (plane, closed) = (Arc::clone(plane), closed.clone());
-        async move { _ = closed.run_until_cancelled(join(&plane, stream, from.ip())).await }
-    };
-    accept::connections(listener, CONNECTIONS_MAX, closed, serve).await;
-}
-
 /// Where a connection was meant to go; `None` for one that was opened to this port itself.
 fn meant_for(stream: &TcpStream) -> Option<SocketAddr> {
     let original = SockRef::from(stream).original_dst_v4().ok()?.as_socket()?;
     (Some(original) != stream.local_addr().ok()).then_some(original)
 }
 
-async fn join(plane: &Arc<DataPlane>, client: TcpStream, from: IpAddr) {
-    // A refused client sees a reset, as from a closed port, not an end of the stream.
-    let refuse = |client: &TcpStream| drop(SockRef::from(client).set_linger(Some(Duration::ZERO)));
-    let Some(to) = meant_for(&client).filter(|to| may_enter(plane, to.ip())) else { return refuse(&client) };
-    let _ = client.set_nodelay(true);
-    let dialed = if is_dns(plane, to) {
+async fn dial(plane: &Arc<DataPlane>, from: IpAddr, to: SocketAddr) -> Option<ByteStream> {
+    let dialed = if !may_enter(plane, to.ip()) {
+        Err(OpenError("the address is outside the cluster".into()))
+    } else if is_dns(plane, to) {
         Ok(dns::connect(plane))
     } else {
         dialer::dial_meant(plane, &dialer::meant(plane, from, to, Protocol::Tcp)).await
     };
-    match dialed {
-        Ok(stream) => {
-            if let Err(error) = both_ways(client, stream.compat()).await {
-                tracing::debug!(%from, %to, %error, "a connection into the cluster broke");
-            }
-        }
-        Err(error) => {
-            tracing::debug!(%from, %to, %error, "a connection into the cluster is refused");
-            refuse(&client);
-        }
+    dialed.inspect_err(|error| tracing::debug!(%from, %to, %error, "a connection into the cluster is refused")).ok()
+}
+
+async fn join(plane: &Arc<DataPlane>, handshakes: &Handshakes, client: TcpStream, from: SocketAddr) {
+    // A client that has passed the queue unchecked sees a reset, not an end of the stream.
+    let refuse = |client: &TcpStream| drop(SockRef::from(client).set_linger(Some(Duration::ZERO)));
+    let Some(to) = meant_for(&client) else { return refuse(&client) };
+    let _ = client.set_nodelay(true);
+    let waiting = handshakes.backends().remove(&(from, to)).flatten().map(|(backend, _)| backend);
+    let backend = if waiting.is_some() { waiting } else { dial(plane, from.ip(), to).await };
+    let Some(backend) = backend else { return refuse(&client) };
+    if let Err(error) = both_ways(client, backend.compat()).await {
+        tracing::debug!(%from, %to, %error, "a connection into the cluster broke");
     }
 }
 

@@ -6,13 +6,15 @@ use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
 use super::policy_rules::{self, PodRules};
+use super::queue::{QUEUED, REFUSED};
 use crate::Range;
 
 /// The table that is ours.
 pub(crate) const TABLE: &str = "coracle";
-/// Before Docker's own chains, which stand at these priorities.
-const NAT_PREROUTING: i32 = -105;
-const NAT_OUTPUT: i32 = -105;
+/// Before Docker's own chains.
+const NAT: i32 = -105;
+/// Before iptables' table `mangle`, which queues the marked packets.
+const MARKING: i32 = -155;
 
 /// The ranges to redirect, and their target ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub(crate) struct Plan {
     pub(crate) rules: Vec<PodRules>,
     /// The port of this process that takes connections.
     pub(crate) tcp: u16,
+    /// A port of this process that does not listen.
+    pub(crate) closed: u16,
     /// The port of this process that takes datagrams for any address.
     pub(crate) udp: u16,
     /// The addresses and ports whose datagrams have a port of this process of their own.
@@ -55,26 +59,34 @@ pub(crate) fn ruleset(plan: &Plan) -> String {
     // A source address that does not lead back the way it came is forged.
     let from_container = "ip saddr @bridges fib saddr . iif oif exists";
     let to_own = "meta l4proto udp redirect to :ip daddr . udp dport map @ports";
-    chain(&mut text, "containers", &format!("type nat hook prerouting priority {NAT_PREROUTING}"), |text| {
-        let _ = writeln!(text, "    {from_container} {to_own}");
-        // Containers of one bridge reach each other without us; only their DNS is ours.
-        let _ = writeln!(text, "    ip saddr @bridges ip daddr @gateways tcp dport 53 redirect to :{}", plan.tcp);
-        for bridge in &plan.bridges {
-            let _ = writeln!(text, "    ip saddr {bridge} ip daddr {bridge} return");
-        }
-        let _ = writeln!(text, "    ip daddr @neighbours return");
-        let _ = writeln!(text, "    {from_container} ip daddr @cluster meta l4proto tcp redirect to :{}", plan.tcp);
-        let _ = writeln!(text, "    {from_container} ip daddr @cluster meta l4proto udp redirect to :{}", plan.udp);
-        let _ = writeln!(text, "    {from_container} ip daddr . tcp dport @external redirect to :{}", plan.tcp);
-    });
-    chain(&mut text, "host", &format!("type nat hook output priority {NAT_OUTPUT}"), |text| {
-        let _ = writeln!(text, "    {to_own}");
-        let _ = writeln!(text, "    ip daddr @bridges return");
-        let _ = writeln!(text, "    ip daddr @neighbours return");
-        let _ = writeln!(text, "    ip daddr @cluster meta l4proto tcp redirect to :{}", plan.tcp);
-        let _ = writeln!(text, "    ip daddr @cluster meta l4proto udp redirect to :{}", plan.udp);
-        let _ = writeln!(text, "    ip daddr . tcp dport @external redirect to :{}", plan.tcp);
-    });
+    // Containers of one bridge reach each other without us; only their DNS is ours.
+    let within = plan.bridges.iter().map(|bridge| format!("ip saddr {bridge} ip daddr {bridge}")).collect();
+    for (name, hook, from, direct) in [
+        ("containers", "prerouting", from_container, within),
+        ("host", "output", "", vec!["ip daddr @bridges".to_owned()]),
+    ] {
+        let connections = |text: &mut String, action: &str| {
+            for packets in &direct {
+                let _ = writeln!(text, "    {packets} return");
+            }
+            let _ = writeln!(text, "    ip daddr @neighbours return");
+            let _ = writeln!(text, "    {from} ip daddr @cluster meta l4proto tcp {action}");
+            let _ = writeln!(text, "    {from} ip daddr . tcp dport @external {action}");
+        };
+        chain(&mut text, &format!("{name}_syn"), &format!("type filter hook {hook} priority {MARKING}"), |text| {
+            // A mark of another program may choose the packet's route.
+            text.push_str("    tcp flags & (syn | ack) != syn return\n    meta mark != 0 return\n");
+            connections(text, &format!("meta mark set {QUEUED}"));
+        });
+        chain(&mut text, name, &format!("type nat hook {hook} priority {NAT}"), |text| {
+            // On a bridge, the reset of `reject` would skip the translation.
+            let _ = writeln!(text, "    meta mark {REFUSED} meta l4proto tcp redirect to :{}", plan.closed);
+            let _ = writeln!(text, "    {from} {to_own}");
+            let _ = writeln!(text, "    ip saddr @bridges ip daddr @gateways tcp dport 53 redirect to :{}", plan.tcp);
+            connections(text, &format!("redirect to :{}", plan.tcp));
+            let _ = writeln!(text, "    {from} ip daddr @cluster meta l4proto udp redirect to :{}", plan.udp);
+        });
+    }
     policy_rules::write(&mut text, &plan.rules);
     text.push_str("}\n");
     text
@@ -114,6 +126,7 @@ mod tests {
             neighbours: vec![range("10.42.7.0/25")],
             rules: Vec::new(),
             tcp: 4001,
+            closed: 4000,
             udp: 4002,
             datagrams: vec![((Ipv4Addr::new(10, 43, 0, 10), 53), 4003)],
         }
@@ -132,7 +145,7 @@ mod tests {
             text.contains("set neighbours { type ipv4_addr; flags interval; elements = { 10.42.7.0/25 }; }"),
             "{text}"
         );
-        assert_eq!(text.matches("ip daddr @neighbours return").count(), 2, "{text}");
+        assert_eq!(text.matches("ip daddr @neighbours return").count(), 4, "{text}");
         assert!(text.contains("set gateways { type ipv4_addr; elements = { 10.42.1.1 }; }"), "{text}");
         assert!(text.contains("ip saddr 10.42.1.0/25 ip daddr 10.42.1.0/25 return"), "{text}");
         assert!(text.contains("elements = { 10.43.0.10 . 53 : 4003 };"), "{text}");

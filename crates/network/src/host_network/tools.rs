@@ -1,4 +1,4 @@
-//! The programs that change the host's network: `nft` for the table, `ip` for the routes. One of either is ours, and nothing else is named.
+//! The programs that change the host's network: `nft` for the table, `ip` for the routes, and `iptables-nft` for the queue.
 //!
 //! The programs rather than netlink are used. The kernel takes a whole file of rules or none of it, and an administrator reads the same
 //! text with the same program.
@@ -11,6 +11,7 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
+use super::queue;
 use super::ruleset::TABLE;
 use crate::Range;
 
@@ -18,6 +19,8 @@ use crate::Range;
 const ROUTE_PROTOCOL: &str = "67";
 /// The name prefix of nodes' bridges; their first address follows in eight hexadecimal digits (`runtime-docker`).
 const BRIDGE: &str = "coracle";
+/// The chains that see the packets of containers, and those of the host.
+const QUEUE_CHAINS: [&str; 2] = ["PREROUTING", "OUTPUT"];
 /// Where system tools are.
 const SYSTEM_FOLDERS: [&str; 2] = ["/usr/sbin", "/sbin"];
 /// The capability to change the network (`CAP_NET_ADMIN` of `capability.h`).
@@ -67,8 +70,29 @@ pub(super) async fn listed() -> io::Result<String> {
     run("nft", &["list", "table", "inet", TABLE], None).await
 }
 
-/// Removes the table.
+/// Adds the rules that send marked packets to the queue. Some kernels have iptables' target and lack nftables' `queue`.
+pub(super) async fn add_queue_rules() -> io::Result<()> {
+    for chain in QUEUE_CHAINS {
+        if queue_rule("--check", chain).await.is_err() {
+            queue_rule("--insert", chain).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn queue_rule(verb: &str, chain: &str) -> io::Result<String> {
+    let (mark, number) = (queue::QUEUED, queue::NUMBER);
+    let rule = format!("-t mangle {verb} {chain} -m mark --mark {mark} -j NFQUEUE --queue-num {number} --queue-bypass");
+    let words: Vec<&str> = rule.split(' ').collect();
+    run("iptables-nft", &words, None).await
+}
+
+/// Removes the table and the queue's rules.
 pub(super) async fn remove() -> io::Result<()> {
+    for chain in QUEUE_CHAINS {
+        // A rule that stays matches nothing without the table.
+        let _ = queue_rule("--delete", chain).await;
+    }
     run("nft", &["delete", "table", "inet", TABLE], None).await.map(drop)
 }
 

@@ -1,25 +1,24 @@
-//! Asks the kernel's connection tracking for the original destination of redirected datagrams. Sockets tell that of connections only.
-//!
-//! One message of `ctnetlink` asks for the entry whose answers go from here to the client; the kernel answers at once.
+//! The kernel's connection tracking: it knows the original destination of redirected datagrams, and translates the source of connections.
 
-use std::io::{self, Read as _, Write as _};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::time::Duration;
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::Socket;
 
-// Numbers of Linux' headers: `socket.h`, `netlink.h`, `nfnetlink.h`, `nfnetlink_conntrack.h`.
-const AF_NETLINK: i32 = 16;
-const NETLINK_NETFILTER: i32 = 12;
-const NLM_F_REQUEST: u16 = 1;
-const NLMSG_ERROR: u16 = 2;
-const NLA_F_NESTED: u16 = 1 << 15;
-const NLA_TYPE: u16 = (1 << 14) - 1;
-const CONNTRACK_GET: u16 = (1 << 8) | 1;
-const AF_INET: u8 = 2;
+use super::netlink::{self, NLM_F_ACK, ask, attribute, find, nested, request};
+
+// The numbers are those of Linux' `nfnetlink_conntrack.h`.
+const CONNTRACK_NEW: u16 = 0x100;
+const CONNTRACK_GET: u16 = 0x101;
+const CONNTRACK_DELETE: u16 = 0x102;
+const NLM_F_CREATE_EXCL: u16 = 0x600;
+const TCP: u8 = 6;
 const UDP: u8 = 17;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const NAT_SOURCE: u16 = 6;
+const TIMEOUT: u16 = 7;
+const NAT_FIRST_ADDRESS: u16 = 1;
 const TUPLE_ADDRESSES: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const SOURCE: u16 = 1;
@@ -27,13 +26,8 @@ const DESTINATION: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
-/// The bytes of a message's head, and of the head of its subsystem.
-const HEAD: usize = 16;
-const FAMILY_HEAD: usize = 4;
-/// An entry is a few hundred bytes.
-const ANSWER_MAX: usize = 8192;
-/// The kernel answers before the question is sent; this only keeps a thread from hanging for ever.
-const ANSWER_WAIT: Duration = Duration::from_secs(1);
+/// How long a new entry waits for its first packet. Afterwards the kernel's own timeouts hold.
+const UNUSED_SECONDS: u32 = 30;
 
 /// A socket that asks.
 #[derive(Debug)]
@@ -41,9 +35,7 @@ pub(super) struct Tracking(Socket);
 
 impl Tracking {
     pub(super) fn open() -> io::Result<Self> {
-        let socket = Socket::new(Domain::from(AF_NETLINK), Type::RAW, Some(Protocol::from(NETLINK_NETFILTER)))?;
-        socket.set_read_timeout(Some(ANSWER_WAIT))?;
-        Ok(Self(socket))
+        netlink::open().map(Self)
     }
 
     /// The address that a client meant, whose datagram was redirected to `redirected_to`.
@@ -52,71 +44,40 @@ impl Tracking {
         client: SocketAddrV4,
         redirected_to: SocketAddrV4,
     ) -> io::Result<SocketAddr> {
-        (&self.0).write_all(&question(client, redirected_to))?;
-        let mut answer = vec![0; ANSWER_MAX];
-        let length = (&self.0).read(&mut answer)?;
-        original(&answer[..length])
+        let entry = ask(&self.0, &request(CONNTRACK_GET, 0, 0, &[tuple(TUPLE_REPLY, UDP, redirected_to, client)]))?;
+        original(&entry).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Gives the next TCP connection from `own` to `to` the source address `client`.
+    pub(super) fn translate(&self, own: SocketAddrV4, to: SocketAddrV4, client: Ipv4Addr) -> io::Result<()> {
+        let entry = [
+            tuple(TUPLE_ORIGINAL, TCP, own, to),
+            tuple(TUPLE_REPLY, TCP, to, own),
+            attribute(TIMEOUT, &UNUSED_SECONDS.to_be_bytes()),
+            nested(NAT_SOURCE, &[attribute(NAT_FIRST_ADDRESS, &client.octets())]),
+        ];
+        // The kernel keeps the entry of the port's last connection for two minutes.
+        let _ = ask(&self.0, &request(CONNTRACK_DELETE, NLM_F_ACK, 0, &entry[..1]));
+        ask(&self.0, &request(CONNTRACK_NEW, NLM_F_ACK | NLM_F_CREATE_EXCL, 0, &entry)).map(drop)
     }
 }
 
-fn question(client: SocketAddrV4, redirected_to: SocketAddrV4) -> Vec<u8> {
-    let ends = [(SOURCE, redirected_to), (DESTINATION, client)];
-    let addresses: Vec<u8> = ends.iter().flat_map(|(kind, end)| attribute(*kind, &end.ip().octets())).collect();
-    let ports = [(SOURCE_PORT, redirected_to), (DESTINATION_PORT, client)];
-    let ports = ports.iter().flat_map(|(kind, end)| attribute(*kind, &end.port().to_be_bytes()));
-    let protocol: Vec<u8> = attribute(PROTOCOL_NUMBER, &[UDP]).into_iter().chain(ports).collect();
-    let tuple =
-        [attribute(TUPLE_ADDRESSES | NLA_F_NESTED, &addresses), attribute(TUPLE_PROTOCOL | NLA_F_NESTED, &protocol)];
-    let body = attribute(TUPLE_REPLY | NLA_F_NESTED, &tuple.concat());
-    let length = u32::try_from(HEAD + FAMILY_HEAD + body.len()).expect("a question is short");
-    let mut message = length.to_ne_bytes().to_vec();
-    message.extend(CONNTRACK_GET.to_ne_bytes());
-    message.extend(NLM_F_REQUEST.to_ne_bytes());
-    // Neither a sequence number nor a port: each question has its answer before the next.
-    message.extend([0; 8]);
-    message.extend([AF_INET, 0, 0, 0]);
-    message.extend(body);
-    message
-}
-
-/// A value with its length and kind before it, and filled up to four bytes.
-fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(4 + value.len()).expect("a value is short");
-    let mut bytes = length.to_ne_bytes().to_vec();
-    bytes.extend(kind.to_ne_bytes());
-    bytes.extend(value);
-    bytes.resize(bytes.len().next_multiple_of(4), 0);
-    bytes
+fn tuple(kind: u16, protocol: u8, from: SocketAddrV4, to: SocketAddrV4) -> Vec<u8> {
+    let addresses = [attribute(SOURCE, &from.ip().octets()), attribute(DESTINATION, &to.ip().octets())];
+    let ports = [
+        attribute(PROTOCOL_NUMBER, &[protocol]),
+        attribute(SOURCE_PORT, &from.port().to_be_bytes()),
+        attribute(DESTINATION_PORT, &to.port().to_be_bytes()),
+    ];
+    nested(kind, &[nested(TUPLE_ADDRESSES, &addresses), nested(TUPLE_PROTOCOL, &ports)])
 }
 
 /// The destination of an entry's first direction.
-fn original(answer: &[u8]) -> io::Result<SocketAddr> {
-    let broken = || io::Error::from(io::ErrorKind::InvalidData);
-    let kind = answer.get(4..6).and_then(|bytes| bytes.try_into().ok()).map(u16::from_ne_bytes).ok_or_else(broken)?;
-    let body = answer.get(HEAD..).ok_or_else(broken)?;
-    if kind == NLMSG_ERROR {
-        let code = body.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, i32::from_ne_bytes);
-        return Err(io::Error::from_raw_os_error(-code));
-    }
-    let tuple = body.get(FAMILY_HEAD..).and_then(|entry| find(entry, TUPLE_ORIGINAL)).ok_or_else(broken)?;
-    let address = find(tuple, TUPLE_ADDRESSES).and_then(|addresses| find(addresses, DESTINATION));
-    let port = find(tuple, TUPLE_PROTOCOL).and_then(|protocol| find(protocol, DESTINATION_PORT));
-    let address: [u8; 4] = address.and_then(|bytes| bytes.try_into().ok()).ok_or_else(broken)?;
-    let port: [u8; 2] = port.and_then(|bytes| bytes.try_into().ok()).ok_or_else(broken)?;
-    Ok((Ipv4Addr::from(address), u16::from_be_bytes(port)).into())
-}
-
-/// The value of a kind among attributes.
-fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let length = usize::from(u16::from_ne_bytes(attributes.get(..2)?.try_into().ok()?));
-        let kind = u16::from_ne_bytes(attributes.get(2..4)?.try_into().ok()?);
-        let value = attributes.get(4..length)?;
-        if kind & NLA_TYPE == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
+fn original(entry: &[u8]) -> Option<SocketAddr> {
+    let tuple = find(entry, TUPLE_ORIGINAL)?;
+    let address: [u8; 4] = find(find(tuple, TUPLE_ADDRESSES)?, DESTINATION)?.try_into().ok()?;
+    let port = find(find(tuple, TUPLE_PROTOCOL)?, DESTINATION_PORT)?.try_into().ok()?;
+    Some((address, u16::from_be_bytes(port)).into())
 }
 
 #[cfg(test)]
@@ -125,31 +86,20 @@ mod tests {
 
     /// An answer of the kernel: 10.42.0.2 asked 10.42.1.5:9053.
     fn entry() -> Vec<u8> {
-        let addresses = [attribute(SOURCE, &[10, 42, 0, 2]), attribute(DESTINATION, &[10, 42, 1, 5])].concat();
-        let ports = [
-            attribute(PROTOCOL_NUMBER, &[UDP]),
-            attribute(SOURCE_PORT, &40_000_u16.to_be_bytes()),
-            attribute(DESTINATION_PORT, &9053_u16.to_be_bytes()),
-        ];
-        let tuple = [
-            attribute(TUPLE_ADDRESSES | NLA_F_NESTED, &addresses),
-            attribute(TUPLE_PROTOCOL | NLA_F_NESTED, &ports.concat()),
-        ];
-        let status = attribute(3, &[0, 0, 1, 0x8a]);
-        let body = [status, attribute(TUPLE_ORIGINAL | NLA_F_NESTED, &tuple.concat())].concat();
-        [&[0; HEAD + FAMILY_HEAD][..], &body].concat()
+        let (from, to) = ("10.42.0.2:40000".parse().unwrap(), "10.42.1.5:9053".parse().unwrap());
+        request(CONNTRACK_NEW, 0, 0, &[attribute(3, &[0, 0, 1, 0x8a]), tuple(TUPLE_ORIGINAL, UDP, from, to)])
     }
 
     #[test]
     fn an_entry_tells_whom_a_client_meant() {
-        assert_eq!(original(&entry()).unwrap(), "10.42.1.5:9053".parse().unwrap());
+        assert_eq!(original(netlink::attributes(&entry()).unwrap()).unwrap(), "10.42.1.5:9053".parse().unwrap());
     }
 
     #[test]
     fn what_is_cut_short_is_an_error() {
         let entry = entry();
         for length in 0..entry.len() {
-            assert!(original(&entry[..length]).is_err(), "{length}");
+            assert!(netlink::attributes(&entry[..length]).ok().and_then(original).is_none(), "{length}");
         }
     }
 

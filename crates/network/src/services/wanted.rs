@@ -65,6 +65,27 @@ pub(super) struct Wanted {
     pub(super) crowded_out: BTreeSet<ObjectKey>,
 }
 
+impl Wanted {
+    /// Replaces some wildcard ports by a port on each of the machine's addresses.
+    ///
+    /// A wildcard socket answers a datagram from any address. It also cannot share port 53 with the machine's resolver.
+    pub(super) fn on_each_address(mut self, own: &BTreeSet<IpAddr>, room: usize) -> Self {
+        let splits = |door: &Door, _: &mut Behind| {
+            door.address.is_unspecified() && (door.protocol == Protocol::Udp || door.port == crate::dns::PORT)
+        };
+        for (door, behind) in self.doors.extract_if(.., splits).collect::<Vec<_>>() {
+            for &address in own.iter().filter(|own| own.is_ipv4() || door.address.is_ipv6()) {
+                if self.doors.len() < room {
+                    self.doors.entry(Door { address, ..door }).or_insert_with(|| behind.clone());
+                } else {
+                    self.crowded_out.insert(behind.service.clone());
+                }
+            }
+        }
+        self
+    }
+}
+
 /// The ports that all Services want, given the node-port address and the machine's addresses. At most `room` ports are wanted.
 pub(super) fn wanted(
     view: &View,

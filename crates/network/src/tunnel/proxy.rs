@@ -333,6 +333,10 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
 
 /// Drops the headers that are of one connection.
 pub(crate) fn drop_hop_by_hop(headers: &mut HeaderMap) {
+    // Most messages have none, and each removal parses and hashes its name.
+    if !headers.keys().any(|name| HOP_BY_HOP.contains(&name.as_str())) {
+        return;
+    }
     let named: Vec<HeaderName> = headers
         .get_all(header::CONNECTION)
         .iter()

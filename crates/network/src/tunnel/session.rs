@@ -39,6 +39,8 @@ const SPDY_PROTOCOL: &str = "v4.channel.k8s.io";
 const STREAMS_WAIT: Duration = Duration::from_secs(30);
 /// How long a stopping member waits for a client to take the last status.
 const STOP_WAIT: Duration = Duration::from_secs(1);
+/// How long an attached client gets output after the end of its input. containerd detaches it at once, and so loses the answer.
+const DETACH_WAIT: Duration = Duration::from_secs(1);
 /// The byte that closes a channel, followed by the channel's number.
 const CLOSE: u8 = 255;
 
@@ -103,6 +105,8 @@ struct Wanted {
     stdout: bool,
     stderr: bool,
     tty: bool,
+    /// The session ends with the client's input, and the container's input stays open.
+    detaches: bool,
 }
 
 /// Opens a session in the way that the client asks for.
@@ -121,8 +125,15 @@ pub fn respond(
             return Err(Status::bad_request("Upgrade request required"));
         }
         let Target { plane, node, session, permit } = target;
-        let wanted = Wanted { stdin: session.stdin, stdout: session.stdout, stderr: session.stderr, tty: session.tty };
-        let session = open(&plane, &node, session).await?;
+        let SessionSpec { stdin, stdout, stderr, tty, .. } = session;
+        let wanted = Wanted { stdin, stdout, stderr, tty, detaches: stdin && keeps_input(&plane, &session) };
+        let is_attach = matches!(session.kind, coracle_runtime::SessionKind::Attach);
+        let mut session = open(&plane, &node, session).await?;
+        if is_attach {
+            // A kubelet reports no exit code here. `kubectl run` would take one for a failed attach, and print the log again.
+            let exit = session.exit;
+            session.exit = Box::pin(async { exit.await.map(|_| 0) });
+        }
         let shutdown = plane.shutdown.clone();
         let Some((websocket, protocol)) = websocket else {
             // The session watches the shutdown itself, so that it can tell the client.
@@ -142,6 +153,15 @@ pub fn respond(
             over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming), &shutdown).await;
         }))
     })
+}
+
+/// Whether a client attaches to a container whose input outlives its clients.
+fn keeps_input(plane: &DataPlane, session: &SessionSpec) -> bool {
+    let pod = plane.view().by_uid(&session.pod).map(|pod| pod.value(None)).unwrap_or_default();
+    let spec = coracle_api::typed::Pod(&pod).spec();
+    let mut containers = spec.containers().chain(spec.init_containers()).chain(spec.ephemeral_containers());
+    matches!(session.kind, coracle_runtime::SessionKind::Attach)
+        && containers.any(|it| it.name() == session.container && it.stdin() && !it.stdin_once())
 }
 
 async fn open(plane: &DataPlane, node: &str, session: SessionSpec) -> Result<Session, Status> {
@@ -187,7 +207,7 @@ async fn over_channels(
             _ => None,
         }))
     });
-    join(session, said, &outgoing, last_word, frame, shutdown).await;
+    join(session, wanted, said, &outgoing, last_word, frame, shutdown).await;
 }
 
 /// A terminal's size, as clients tell it.
@@ -251,7 +271,7 @@ async fn over_spdy(
         }
     });
     let said = said.flat_map(futures_util::stream::iter);
-    join(session, Box::pin(said), &outgoing, LastWord::Status, frame, shutdown).await;
+    join(session, wanted, Box::pin(said), &outgoing, LastWord::Status, frame, shutdown).await;
 }
 
 /// Accepts the client's streams until all requested ones exist, and returns any early frames. `None`: the client left or broke the
@@ -314,6 +334,7 @@ async fn streams(
 /// Carries a session until its program has ended, the client goes, or the member stops.
 async fn join(
     session: Session,
+    wanted: Wanted,
     said: impl Stream<Item = Said> + Unpin,
     outgoing: &Outgoing,
     last_word: LastWord,
@@ -322,6 +343,7 @@ async fn join(
 ) {
     let Session { stdin, stdout, stderr, resize, exit } = session;
     let (pieces, waiting) = mpsc::channel(PIECES_MAX);
+    let detached = CancellationToken::new();
     let ends = async {
         let outputs = async {
             tokio::join!(
@@ -329,7 +351,7 @@ async fn join(
                 carry(stderr, Channel::Stderr, outgoing, &frame)
             )
         };
-        let (_, code) = tokio::join!(outputs, exit);
+        let code = detached.run_until_cancelled(async { tokio::join!(outputs, exit).1 }).await.unwrap_or(Ok(0));
         // The exit status follows all output of the program.
         let last = frame(Channel::Error, &last_word.tell(code), true);
         if !last.is_empty() {
@@ -337,7 +359,8 @@ async fn join(
         }
     };
     let mut ends = std::pin::pin!(ends);
-    let mut feeds: Pin<&mut (dyn Future<Output = ()> + Send)> = std::pin::pin!(feed(stdin, waiting));
+    let mut feeds: Pin<&mut (dyn Future<Output = ()> + Send)> =
+        std::pin::pin!(feed(stdin, waiting, wanted.detaches.then_some(&detached)));
     let mut hears = std::pin::pin!(hear(said, pieces, resize));
     let mut fed = false;
     loop {
@@ -378,13 +401,17 @@ async fn hear(mut said: impl Stream<Item = Said> + Unpin, pieces: mpsc::Sender<B
     }
 }
 
-async fn feed(stdin: Option<ByteWriter>, mut pieces: mpsc::Receiver<Bytes>) {
+async fn feed(stdin: Option<ByteWriter>, mut pieces: mpsc::Receiver<Bytes>, detached: Option<&CancellationToken>) {
     let Some(stdin) = stdin else { return };
     let mut stdin = stdin.compat_write();
     while let Some(piece) = pieces.recv().await {
         if stdin.write_all(&piece).await.is_err() || stdin.flush().await.is_err() {
             return;
         }
+    }
+    if let Some(detached) = detached {
+        tokio::time::sleep(DETACH_WAIT).await;
+        detached.cancel();
     }
     let _ = stdin.shutdown().await;
 }
@@ -447,7 +474,7 @@ mod tests {
         shutdown: &CancellationToken,
     ) -> Vec<u8> {
         let session = Session { stdin: None, stdout: None, stderr: None, resize: None, exit };
-        let wanted = Wanted { stdin: false, stdout: true, stderr: false, tty: false };
+        let wanted = Wanted { stdin: false, stdout: true, stderr: false, tty: false, detaches: false };
         let (outgoing, mut pieces) = mpsc::channel(PIECES_MAX);
         let incoming: Incoming = Box::pin(futures_util::stream::pending());
         over_channels(session, wanted, LastWord::of(protocol), (outgoing, incoming), shutdown).await;

@@ -206,6 +206,23 @@ impl Pods {
         }
     }
 
+    /// Ends the back-off of the containers that wait for the image of this canonical name.
+    pub(super) fn image_changed(&mut self, name: &str, now: Instant) {
+        for (uid, worker) in &mut self.workers {
+            if worker.image_changed(name, now) {
+                self.touched.insert(uid.clone());
+            }
+        }
+    }
+
+    /// Makes every pod's tokens due.
+    pub(super) fn renew_tokens(&mut self, now: Instant) {
+        for (uid, worker) in &mut self.workers {
+            worker.renew_tokens(now);
+            self.touched.insert(uid.clone());
+        }
+    }
+
     /// Begins a full listing.
     pub(super) fn listing(&mut self) {
         self.listing = true;

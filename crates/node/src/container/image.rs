@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_api::events::EventType;
-use coracle_runtime::{ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind};
+use coracle_base::Instant;
+use coracle_runtime::{ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind, canonical_image_name};
 
 use super::{Container, Step};
 use crate::context::Context;
@@ -58,9 +59,21 @@ impl Container {
         self.logins = logins;
         self.step = Step::Pulling { pull };
         self.said_pulling = false;
+        self.is_pull_outdated = false;
         if fetching {
             self.say_pulling(pod, context);
         }
+    }
+
+    /// Pulls again without a back-off, if the container waits for the image of this canonical name. Returns whether it does.
+    pub(crate) fn image_changed(&mut self, name: &str, now: Instant) -> bool {
+        let waits = matches!(self.step, Step::Pulling { .. } | Step::PullBackOff { .. })
+            && canonical_image_name(self.image()).is_ok_and(|own| own == name);
+        match &mut self.step {
+            Step::PullBackOff { until, .. } if waits => *until = now,
+            _ => self.is_pull_outdated |= waits,
+        }
+        waits
     }
 
     /// Whether it waits for this answer.
@@ -145,7 +158,8 @@ impl Container {
             self.event(pod, context, EventType::Warning, reasons::FAILED, format!("Error: {reason}"));
         }
         self.waiting = Some((reason, message));
-        self.step = Step::PullBackOff { failed: now, until: now + self.pull_backoff.next_wait(), said: !is_pull };
+        let wait = if self.is_pull_outdated { Duration::ZERO } else { self.pull_backoff.next_wait() };
+        self.step = Step::PullBackOff { failed: now, until: now + wait, said: !is_pull };
     }
 
     /// Turns `ErrImagePull` into `ImagePullBackOff`.

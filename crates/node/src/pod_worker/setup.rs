@@ -55,7 +55,9 @@ impl PodWorker {
             _ => None,
         };
         let volumes = self.volumes.values().filter_map(|volume| volume.retry).min();
-        [sandbox, volumes, self.tokens.next_wakeup()].into_iter().flatten().min()
+        // A pod that waits for its sandbox asks for no token, so a due one must not wake it.
+        let asks = self.step != Step::Preparing || matches!(self.sandbox, Sandbox::Creating | Sandbox::Ready);
+        [sandbox, volumes, self.tokens.next_wakeup().filter(|_| asks)].into_iter().flatten().min()
     }
 
     /// Makes the sandbox and meanwhile the volumes, then lets the containers begin.

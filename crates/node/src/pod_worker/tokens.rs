@@ -59,12 +59,11 @@ pub(crate) fn key_of(source: ServiceAccountTokenProjection<'_>) -> TokenKey {
 }
 
 impl Tokens {
-    /// The tokens that were kept.
+    /// The tokens that were kept. They are due at once, because the cluster may have replaced its key meanwhile.
     pub(super) fn restore(kept: Vec<TokenCheckpoint>, now: Now) -> Self {
         let token = |kept: TokenCheckpoint| {
-            let due = due(kept.seconds, kept.since, now);
             let key = (kept.audience, kept.seconds);
-            (key, Token { text: Ok(kept.token), since: kept.since, due, asked: None })
+            (key, Token { text: Ok(kept.token), since: kept.since, due: now.mono, asked: None })
         };
         Self { by_key: kept.into_iter().map(token).collect() }
     }
@@ -73,6 +72,13 @@ impl Tokens {
     pub(super) fn clock_jumped(&mut self, now: Now) {
         for ((_, seconds), token) in &mut self.by_key {
             token.due = token.due.min(due(*seconds, token.since, now));
+        }
+    }
+
+    /// Makes every token due. The answer to an open request may have the old key's signature, so it does not count.
+    pub(super) fn renew(&mut self, now: Instant) {
+        for token in self.by_key.values_mut() {
+            (token.due, token.asked) = (now, None);
         }
     }
 

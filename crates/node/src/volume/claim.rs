@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, Volume};
 use coracle_api::{ObjectKey, storage};
-use coracle_runtime::VolumeSource;
+use coracle_runtime::{FsGroupChangePolicy, VolumeSource};
 use serde_json::Value;
 
 use crate::NodeConfig;
@@ -61,6 +61,9 @@ pub(super) fn source(
     if !host_paths {
         return Err("a node under virtual time has no persistent volumes".into());
     }
+    if let Some(order) = volume.pending_move() {
+        return Err(format!("the volume is being moved to node {:?}", order.to));
+    }
     if volume.status().reason() == storage::FOLDER_FAILED && !volume.status().message().is_empty() {
         return Err(volume.status().message().to_owned());
     }
@@ -85,7 +88,13 @@ pub(super) fn source(
     let own = config.volumes_dir.as_ref().map(|dir| dir.join(volume.metadata().name()));
     let is_own = volume.local_node().is_some() && own.is_some_and(|own| own.as_os_str() == path);
     let protected = if is_own { Vec::new() } else { config.protected_paths.clone() };
-    Ok(VolumeSource::HostPath { path: path.to_owned(), expects: expects.to_owned(), protected })
+    let is_local = volume.local_node().is_some() || spec.local().exists();
+    let policy = match pod.spec().security_context().fs_group_change_policy() {
+        Some("OnRootMismatch") => FsGroupChangePolicy::OnRootMismatch,
+        _ => FsGroupChangePolicy::Always,
+    };
+    let fs_group = (is_local && !item.persistent_volume_claim().read_only()).then_some(policy);
+    Ok(VolumeSource::HostPath { path: path.to_owned(), expects: expects.to_owned(), protected, fs_group })
 }
 
 fn bound_volume(pod: &PodView, item: Volume<'_>, objects: &Objects) -> Result<Value, String> {

@@ -14,7 +14,7 @@ use super::{DockerImage, look, tagged};
 use crate::engine::sentence;
 
 /// How long an archive may take to come and to be unpacked.
-const LOAD_WAIT: Duration = Duration::from_hours(1);
+pub(super) const LOAD_WAIT: Duration = Duration::from_hours(1);
 /// The prefixes of Docker's messages for a loaded image, with and without a name.
 const LOADED: [&str; 2] = ["Loaded image: ", "Loaded image ID: "];
 /// The most images of an archive.
@@ -45,10 +45,7 @@ pub(crate) async fn load(
         let Some((_, source)) = images.pop_first().filter(|_| images.is_empty()) else {
             return Err(format!("the archive has several images, and none is {name:?}: they have their own names now"));
         };
-        let full = tagged(name);
-        let (repository, tag) = full.rsplit_once(':').unwrap_or((&full, "latest"));
-        let options = TagImageOptions { repo: Some(repository.to_owned()), tag: Some(tag.to_owned()) };
-        docker.tag_image(&source, Some(options)).await.map_err(|error| sentence(&error))?;
+        tag(docker, &source, name).await?;
     }
     let found = look(docker, name).await.map_err(|error| sentence(&error))?;
     let found = found.ok_or_else(|| format!("image {name:?} was loaded, and removed at once"))?;
@@ -60,8 +57,16 @@ pub(crate) async fn load(
     })
 }
 
+/// Points a name at the image `source`.
+pub(super) async fn tag(docker: &Docker, source: &str, name: &str) -> Result<(), String> {
+    let full = tagged(name);
+    let (repository, tag) = full.rsplit_once(':').unwrap_or((&full, "latest"));
+    let options = TagImageOptions { repo: Some(repository.to_owned()), tag: Some(tag.to_owned()) };
+    docker.tag_image(source, Some(options)).await.map_err(|error| sentence(&error))
+}
+
 /// Has Docker take an archive in; the names of its images, or the ids of those without.
-async fn unpack(
+pub(super) async fn unpack(
     docker: &Docker,
     archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,
 ) -> Result<Vec<String>, String> {

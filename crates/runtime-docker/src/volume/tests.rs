@@ -3,7 +3,7 @@ use coracle_runtime::{ContainerId, RuntimeKind};
 use super::*;
 
 fn file(path: &str, contents: &'static str) -> VolumeFile {
-    VolumeFile { path: path.into(), contents: contents.as_bytes().into(), mode: 0o644 }
+    VolumeFile { path: path.into(), contents: contents.as_bytes().into(), mode: 0o644, owner: None }
 }
 
 fn pod() -> (tempfile::TempDir, PodDir) {

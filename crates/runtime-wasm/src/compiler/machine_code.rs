@@ -59,7 +59,7 @@ impl MachineCode {
     /// Copies the code into executable memory. Fails if the program exceeds a bound of the engine's pool.
     pub(super) fn load(&self, engine: &Engine) -> Result<Compiled, String> {
         #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
-        // SAFETY: this type holds wasmtime's own output: from `compile`, or from the cache that only this user can write.
+        // SAFETY: this type holds wasmtime's own output: from `compile`, or from a folder that only this user can write.
         // wasmtime checks its own version and settings in the code.
         let loaded = unsafe {
             match Engine::detect_precompiled(&self.0) {
@@ -110,6 +110,13 @@ impl CodeFiles {
     pub(super) fn load(&self, flavor: &Flavor, digest: &str) -> Option<Compiled> {
         let path = self.path(flavor, digest).filter(|path| path.exists())?;
         let engine = &flavor.engine;
+        // Windows neither replaces nor removes a mapped file, so the code is copied there.
+        if cfg!(windows) {
+            let loaded = MachineCode(fs::read(&path).ok()?).load(engine);
+            return loaded
+                .inspect_err(|error| tracing::warn!(path = %path.display(), error, "cannot load compiled code"))
+                .ok();
+        }
         #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
         // SAFETY: only this user may enter the folder, and only `keep` writes there, a whole file at a time.
         // wasmtime checks its own version and settings in the file.

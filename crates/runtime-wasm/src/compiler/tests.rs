@@ -2,6 +2,7 @@ use std::cell::Cell;
 use std::sync::mpsc;
 
 use super::*;
+use crate::application::{Application, ApplicationSource};
 use crate::slices::Slicing;
 
 fn compiler(dir: &tempfile::TempDir) -> Arc<Compiler> {
@@ -68,6 +69,45 @@ async fn cranelift_compiles_a_large_image_that_winch_refuses() {
     assert!(is_optimised(&compiler, &program));
 }
 
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn under_virtual_time_winch_compiles_what_it_can_and_a_limit_of_fuel_takes_cranelift() {
+    let dir = tempfile::tempdir().unwrap();
+    let compiler = compiler(&dir);
+    let (plain, beyond_winch) = (image(&compiler, 10, ""), image(&compiler, 20, "(func $again return_call $again)"));
+    for (image, metering, engine) in [
+        (&plain, Metering::Virtual, Engines::quick as Choice),
+        (&beyond_winch, Metering::Virtual, Engines::flavor),
+        (&plain, Metering::On, Engines::flavor),
+    ] {
+        let program = compiler.program(image, metering, || ()).await.unwrap();
+        assert!(Arc::ptr_eq(&program.code().flavor, &engine(&compiler.engines, metering, Calls::Single).unwrap()));
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn under_virtual_time_both_compilers_count_the_same_instructions() {
+    let guest = r#"(module (memory 1) (table 8 funcref) (func $nothing)
+        (func (export "run") (local $n i32)
+            (loop $again
+                (memory.fill (i32.const 0) (i32.const 7) (local.get $n))
+                (memory.copy (i32.const 1000) (i32.const 0) (local.get $n))
+                (table.copy (i32.const 0) (i32.const 4) (i32.const 4))
+                (if (i32.and (local.get $n) (i32.const 1)) (then (call $nothing)))
+                (br_if $again (i32.lt_u (local.tee $n (i32.add (local.get $n) (i32.const 1))) (i32.const 100))))))"#;
+    let (engines, mut left) = (Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default()), Vec::new());
+    for choice in [Engines::quick as Choice, Engines::flavor] {
+        let engine = &choice(&engines, Metering::Virtual, Calls::Single).unwrap().engine;
+        let (module, mut store) = (wasmtime::Module::new(engine, guest).unwrap(), wasmtime::Store::new(engine, ()));
+        store.set_fuel(1_000_000).unwrap();
+        let instance = wasmtime::Instance::new_async(&mut store, &module, &[]).await.unwrap();
+        instance.get_typed_func::<(), ()>(&mut store, "run").unwrap().call_async(&mut store, ()).await.unwrap();
+        left.push(store.get_fuel().unwrap());
+    }
+    assert!(left[0] == left[1] && left[0] < 999_000, "{left:?}");
+}
+
 #[cfg(unix)]
 #[tokio::test]
 async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
@@ -90,6 +130,31 @@ async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
     assert_eq!([compiles().await, compiles().await], [true, false]);
 }
 
+#[tokio::test]
+async fn kept_code_of_a_program_does_not_serve_a_runtime_that_converts_it() {
+    #[derive(Debug)]
+    struct Breaking;
+    impl ApplicationFormat for Breaking {
+        fn media_type(&self) -> &'static str {
+            "breaking+config"
+        }
+        fn handler(&self) -> &'static str {
+            "breaking"
+        }
+        fn load(&self, _: &ApplicationSource<'_>) -> Result<Application, String> {
+            Err("it has no applications".into())
+        }
+        fn adapt(&self, program: &[u8]) -> Option<Vec<u8>> {
+            Some(program[..program.len() - 1].to_vec())
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (plain, mut converting) = (compiler(&dir), compiler(&dir));
+    Arc::get_mut(&mut converting).unwrap().formats.push(Arc::new(Breaking));
+    assert!(plain.program(&image(&plain, 10, ""), Metering::On, || ()).await.is_ok());
+    assert!(converting.program(&image(&converting, 10, ""), Metering::On, || ()).await.is_err());
+}
+
 #[test]
 fn the_threads_of_a_compilation_end_with_it_and_free_what_they_hold() {
     thread_local! {
@@ -105,7 +170,7 @@ fn the_threads_of_a_compilation_end_with_it_and_free_what_they_hold() {
 async fn optimising_frees_the_quick_code_and_leaves_only_a_mapped_file() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
-    let (job, _) = compiler.read(image(&compiler, 10, "").digest, Metering::Off).unwrap();
+    let (job, _) = compiler.read(Engines::flavor, image(&compiler, 10, "").digest, Metering::Off).unwrap();
     let program = compiler.quick_program(&job).unwrap();
     let quick = Arc::downgrade(&program.code());
     Arc::clone(&compiler).optimise_later(job, Arc::downgrade(&program)).await;
@@ -120,8 +185,8 @@ fn a_trap_in_quick_code_names_its_functions() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
     let traps = image(&compiler, 10, r#"(func $gives_up unreachable) (func $tries (export "run") call $gives_up)"#);
-    let flavor = compiler.engines.quick(Calls::Single).unwrap();
-    let code = MachineCode::compile(&flavor, &compiler.contents(&traps.digest).unwrap(), 0).unwrap();
+    let flavor = compiler.engines.quick(Metering::Off, Calls::Single).unwrap();
+    let code = MachineCode::compile(&flavor, &compiler.contents(&traps.digest).unwrap().0, 0).unwrap();
     let Ok(Compiled::Module(module)) = code.load(&flavor.engine) else { panic!("the module does not load") };
     let mut store = wasmtime::Store::new(&flavor.engine, ());
     store.set_epoch_deadline(1);

@@ -137,7 +137,7 @@ fn an_absent_image_says_how_to_import_it() {
 #[test]
 fn volumes_are_folders_that_guests_open() {
     let world = World::new();
-    let file = VolumeFile { path: "code".to_owned(), contents: Bytes::from_static(b"*"), mode: 0o644 };
+    let file = VolumeFile { path: "code".to_owned(), contents: Bytes::from_static(b"*"), mode: 0o644, owner: None };
     world.send(RuntimeCommand::WriteVolume {
         pod: POD.into(),
         volume: "config".to_owned(),

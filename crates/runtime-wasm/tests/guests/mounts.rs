@@ -26,7 +26,12 @@ fn write(world: &World, volume: &str, source: VolumeSource) {
 }
 
 pub(crate) fn host_path(path: &Path, protected: &[PathBuf]) -> VolumeSource {
-    VolumeSource::HostPath { path: path.to_str().unwrap().into(), expects: String::new(), protected: protected.into() }
+    VolumeSource::HostPath {
+        path: path.to_str().unwrap().into(),
+        expects: String::new(),
+        protected: protected.into(),
+        fs_group: None,
+    }
 }
 
 /// `volume` or `volume/part`, at a path.
@@ -60,8 +65,10 @@ fn a_write_to_a_mounted_file_reaches_its_volume_or_fails() {
     for program in PROGRAMS {
         let node = tempfile::tempdir().unwrap();
         fs::write(node.path().join("single"), "").unwrap();
-        let (own, word) =
-            (format!("own-{program}"), VolumeFile { path: "a".into(), contents: "blue".into(), mode: 0o644 });
+        let (own, word) = (
+            format!("own-{program}"),
+            VolumeFile { path: "a".into(), contents: "blue".into(), mode: 0o644, owner: None },
+        );
         write(&world, &own, VolumeSource::EmptyDir { size_limit: None, in_memory: false });
         write(&world, "given", VolumeSource::Files(vec![word]));
         write(&world, "claim", host_path(&node.path().join("claim"), &[]));

@@ -52,7 +52,12 @@ fn mount(volume: &str) -> Mount {
 }
 
 fn given() -> RuntimeCommand {
-    let word = VolumeFile { path: "sub/word".to_owned(), contents: Bytes::from_static(b"swordfish"), mode: 0o644 };
+    let word = VolumeFile {
+        path: "sub/word".to_owned(),
+        contents: Bytes::from_static(b"swordfish"),
+        mode: 0o644,
+        owner: None,
+    };
     volume("given", VolumeSource::Files(vec![word]))
 }
 

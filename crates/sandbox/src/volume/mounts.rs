@@ -7,10 +7,12 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::io;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path, PathBuf, Prefix};
 
 use cap_std::ambient_authority;
 use cap_std::fs::{Dir, File, Metadata};
+use coracle_os::errno::{EBUSY, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM};
+use coracle_os::names;
 
 use super::{Folder, Preopen};
 
@@ -135,7 +137,7 @@ impl Mounts {
     pub fn host_path(&self, path: &Path) -> io::Result<PathBuf> {
         self.locate(path, Access::Follow)?;
         let in_folder = || self.innermost(path).map(|(preopen, rest)| preopen.folder.host.iter().chain(rest).collect());
-        self.host_files.get(path).cloned().or_else(in_folder).ok_or_else(|| errno(libc::ENOENT))
+        self.host_files.get(path).cloned().or_else(in_folder).ok_or_else(|| errno(ENOENT))
     }
 
     /// Resolves a path below a folder. It fails with `EPERM` where the path leaves the folder, and with `EBUSY` for a move of a
@@ -143,8 +145,8 @@ impl Mounts {
     pub fn resolve(&self, mut dir: Dir, read_only: bool, path: &Path, access: Access) -> io::Result<Location> {
         let bytes = path.as_os_str().as_encoded_bytes();
         match bytes.len() {
-            0 => return Err(errno(libc::ENOENT)),
-            PATH_MAX.. => return Err(errno(libc::ENAMETOOLONG)),
+            0 => return Err(errno(ENOENT)),
+            PATH_MAX.. => return Err(errno(ENAMETOOLONG)),
             _ => {}
         }
         let wants_folder = bytes.ends_with(b"/");
@@ -160,7 +162,7 @@ impl Mounts {
                 continue;
             }
             if name == ".." {
-                here = above.pop().ok_or_else(|| errno(libc::EPERM))?;
+                here = above.pop().ok_or_else(|| errno(EPERM))?;
                 dir = dir.open_parent_dir(ambient_authority())?;
                 expect(here, &dir.dir_metadata()?)?;
                 continue;
@@ -168,8 +170,8 @@ impl Mounts {
             let entry = (here, name);
             if let Some(file) = self.files.get(&entry) {
                 return match access {
-                    _ if !is_last || wants_folder => Err(errno(libc::ENOTDIR)),
-                    Access::Move => Err(errno(libc::EBUSY)),
+                    _ if !is_last || wants_folder => Err(errno(ENOTDIR)),
+                    Access::Move => Err(errno(EBUSY)),
                     _ => Ok(Location { dir: file.folder.open()?, name: file.name.clone(), read_only: file.read_only }),
                 };
             }
@@ -189,14 +191,14 @@ impl Mounts {
             if found.is_symlink() && (follows || !is_last) {
                 links += 1;
                 if links > LINKS_MAX {
-                    return Err(errno(libc::ELOOP));
+                    return Err(errno(ELOOP));
                 }
                 push_names(&mut left, &dir.read_link_contents(&name)?)?;
             } else if !is_last {
                 dir = open_dir(&dir, &name, &found)?;
                 above.push(std::mem::replace(&mut here, identity(&found)));
             } else if wants_folder && !found.is_dir() {
-                return Err(errno(libc::ENOTDIR));
+                return Err(errno(ENOTDIR));
             } else {
                 return Ok(Location { dir, name, read_only });
             }
@@ -206,8 +208,15 @@ impl Mounts {
 
     /// Resolves an absolute path of the node. Only its existing part may have links to absolute paths.
     pub(super) fn resolve_host_path(&self, path: &Path, access: Access) -> io::Result<Location> {
+        // A share may show a protected folder without its parents, and its server would get this user's credentials.
+        if let Some(Component::Prefix(prefix)) = path.components().next()
+            && !self.protected.is_empty()
+            && !matches!(prefix.kind(), Prefix::Disk(_) | Prefix::VerbatimDisk(_))
+        {
+            return Err(io::Error::other("network shares and devices are not supported as a hostPath"));
+        }
         let existing = path.ancestors().find_map(|above| Some((above, above.canonicalize().ok()?)));
-        let (above, mut whole) = existing.ok_or_else(|| errno(libc::ENOENT))?;
+        let (above, mut whole) = existing.ok_or_else(|| errno(ENOENT))?;
         whole.extend(path.strip_prefix(above).into_iter().flatten());
         let top = whole.ancestors().last().unwrap_or(&whole);
         let rest = Path::new(".").join(whole.strip_prefix(top).unwrap_or(&whole));
@@ -229,16 +238,14 @@ struct Hidden {
 
 impl Hidden {
     fn of(protected: &[PathBuf], access: Access) -> Self {
-        let of = |found: io::Result<std::fs::Metadata>| {
-            found.ok().map(|found| identity(&Metadata::from_just_metadata(found)))
-        };
+        let of = |path, follows| metadata_of(path, follows).ok().map(|found| identity(&found));
         let mut hidden = Self { applies: !protected.is_empty(), ..Self::default() };
         for path in protected {
-            let folder = path.parent().and_then(|folder| of(folder.metadata()));
-            hidden.names.extend(folder.zip(path.file_name().map(OsStr::to_owned)));
-            hidden.files.extend(of(path.metadata()));
+            let folder = path.parent().and_then(|folder| of(folder, true));
+            hidden.names.extend(folder.zip(path.file_name().map(|name| names::folded(name).into_owned())));
+            hidden.files.extend(of(path, true));
             if access == Access::Move {
-                hidden.ancestors.extend(path.ancestors().filter_map(|above| of(above.symlink_metadata())));
+                hidden.ancestors.extend(path.ancestors().filter_map(|above| of(above, false)));
             }
         }
         hidden
@@ -246,7 +253,8 @@ impl Hidden {
 
     /// Guests run in the node's own process, whose memory and open files `/proc` shows.
     fn check_name(&self, dir: &Dir, entry: &(Identity, OsString)) -> io::Result<()> {
-        if self.names.contains(entry) || (self.applies && is_proc(dir)?) { Err(protected()) } else { Ok(()) }
+        let is_named = self.names.iter().any(|(folder, name)| *folder == entry.0 && *name == names::folded(&entry.1));
+        if is_named || (self.applies && is_proc(dir)?) { Err(protected()) } else { Ok(()) }
     }
 
     /// A device may be the node's disk or its memory.
@@ -254,7 +262,7 @@ impl Hidden {
         if self.files.contains(&identity(found)) || (self.applies && is_device(found)) {
             return Err(protected());
         }
-        if is_last && self.ancestors.contains(&identity(found)) { Err(errno(libc::EBUSY)) } else { Ok(()) }
+        if is_last && self.ancestors.contains(&identity(found)) { Err(errno(EBUSY)) } else { Ok(()) }
     }
 }
 
@@ -271,8 +279,11 @@ fn errno(code: i32) -> io::Error {
 fn push_names(stack: &mut Vec<OsString>, path: &Path) -> io::Result<()> {
     for part in path.components().rev() {
         match part {
-            Component::RootDir | Component::Prefix(_) => return Err(errno(libc::EPERM)),
-            part => stack.push(part.as_os_str().to_owned()),
+            Component::RootDir | Component::Prefix(_) => return Err(errno(EPERM)),
+            part => {
+                names::check(part)?;
+                stack.push(part.as_os_str().to_owned());
+            }
         }
     }
     Ok(())
@@ -285,21 +296,27 @@ fn open_dir(dir: &Dir, name: &OsStr, found: &Metadata) -> io::Result<Dir> {
 }
 
 /// Fails like a missing file if another file took the expected one's place.
-fn expect(expected: Identity, opened: &Metadata) -> io::Result<()> {
-    if identity(opened) == expected { Ok(()) } else { Err(errno(libc::ENOENT)) }
+pub(super) fn expect(expected: Identity, opened: &Metadata) -> io::Result<()> {
+    if identity(opened) == expected { Ok(()) } else { Err(errno(ENOENT)) }
 }
 
-#[cfg(unix)]
-fn identity(found: &Metadata) -> Identity {
+pub(super) fn identity(found: &Metadata) -> Identity {
+    #[cfg(windows)]
+    use cap_fs_ext::MetadataExt as _;
+    #[cfg(unix)]
     use cap_std::fs::MetadataExt as _;
     (found.dev(), found.ino())
 }
 
-/// Elsewhere the standard library gives no file's number, and the time of its creation stands in.
-#[cfg(not(unix))]
-fn identity(found: &Metadata) -> Identity {
-    let created = found.created().ok().and_then(|time| time.into_std().duration_since(std::time::UNIX_EPOCH).ok());
-    created.map_or((0, 0), |since| (since.as_secs(), since.subsec_nanos().into()))
+#[cfg(unix)]
+fn metadata_of(path: &Path, follows: bool) -> io::Result<Metadata> {
+    (if follows { path.metadata() } else { path.symlink_metadata() }).map(Metadata::from_just_metadata)
+}
+
+/// Windows tells the identity only of an open file.
+#[cfg(windows)]
+pub(super) fn metadata_of(path: &Path, follows: bool) -> io::Result<Metadata> {
+    Metadata::from_file(&coracle_os::disk::open_for_metadata(path, follows)?)
 }
 
 #[cfg(unix)]

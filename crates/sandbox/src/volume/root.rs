@@ -34,6 +34,7 @@ impl Root {
 
     /// Makes the folder that the guest sees at a path, and returns where it is.
     pub(super) fn folder(&self, guest: &str) -> Result<PathBuf, String> {
+        coracle_os::names::check(guest).map_err(|error| format!("make {guest}: {error}"))?;
         let inside = PathBuf::from(format!(".{}", absolute(guest)));
         if inside.components().count() > LEVELS_MAX {
             return Err(format!("a path of the container has more than {LEVELS_MAX} levels"));

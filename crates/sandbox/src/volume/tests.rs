@@ -4,7 +4,7 @@ use coracle_runtime::{ContainerId, Propagation};
 use super::*;
 
 fn file(path: &str, contents: &'static str) -> VolumeFile {
-    VolumeFile { path: path.to_owned(), contents: Bytes::from_static(contents.as_bytes()), mode: 0o644 }
+    VolumeFile { path: path.to_owned(), contents: Bytes::from_static(contents.as_bytes()), mode: 0o644, owner: None }
 }
 
 fn spec(mounts: Vec<Mount>) -> ContainerSpec {
@@ -108,6 +108,7 @@ fn a_missing_volume_is_named() {
     assert_eq!(error, "volume \"config\" is not there");
 }
 
+#[cfg(unix)]
 #[test]
 fn links_of_a_guest_lead_nowhere() {
     let dir = tempfile::tempdir().unwrap();
@@ -135,6 +136,7 @@ fn files_from_the_cluster_are_read_only_whatever_the_mount_says() {
 }
 
 /// A link in the place of a folder that was mounted by itself was followed by each instance that was made later.
+#[cfg(unix)]
 #[test]
 fn a_mounted_folder_stays_the_same_whatever_a_guest_puts_in_its_place() {
     let dir = tempfile::tempdir().unwrap();
@@ -177,6 +179,7 @@ fn a_file_from_the_cluster_is_mounted_in_any_folder_and_keeps_its_contents() {
     assert_eq!(read(&prepared, "/config/a").unwrap(), "2");
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn no_field_of_a_pod_leads_to_a_protected_path() {
     let dir = tempfile::tempdir().unwrap();
@@ -186,7 +189,7 @@ fn no_field_of_a_pod_leads_to_a_protected_path() {
     std::os::unix::fs::symlink("data", home.join("link")).unwrap();
     let source = |path: PathBuf| {
         let (path, protected) = (path.to_str().unwrap().to_owned(), vec![home.join("data")]);
-        VolumeSource::HostPath { path, expects: String::new(), protected }
+        VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None }
     };
     let through_proc = format!("/proc/self/root{}/data", home.display());
     for path in ["data", "data/token", "link", "link/made", &through_proc, "/proc/self", "/dev/null"] {
@@ -212,4 +215,47 @@ fn no_field_of_a_pod_leads_to_a_protected_path() {
     for path in ["/host/link/token", "/host/data"] {
         assert_eq!(prepared.mounts.host_path(Path::new(path)).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
     }
+}
+
+#[test]
+fn a_backslash_in_a_manifest_makes_no_file_outside_the_root() {
+    let dir = tempfile::tempdir().unwrap();
+    let (pod, path) = (PodDir(dir.path().join("pod")), r"/..\..\..\..\out");
+    pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")])).unwrap();
+    for spec in [
+        spec(vec![mount(path, None)]),
+        spec(vec![mount(path, Some("a"))]),
+        ContainerSpec { working_dir: Some(path.into()), ..spec(Vec::new()) },
+        ContainerSpec { termination_message_path: path.into(), ..spec(Vec::new()) },
+    ] {
+        let prepared = prepare(&pod, &spec);
+        assert!(!dir.path().join("out").exists());
+        assert_eq!(prepared.is_err(), cfg!(windows), "{prepared:?}");
+    }
+}
+
+#[test]
+fn a_key_that_differs_only_in_case_never_takes_the_place_of_another() {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |files| PodDir(dir.path().into()).write_volume("config", &VolumeSource::Files(files));
+    assert_eq!(write(vec![file("a", "1"), file("A", "2")]).is_ok(), cfg!(target_os = "linux"));
+    write(vec![file("b", "3")]).and_then(|()| write(vec![file("B", "3")])).unwrap();
+    assert_eq!(fs::read_to_string(dir.path().join("files/config/B")).unwrap(), "3");
+}
+
+#[test]
+fn a_host_path_shows_its_files_but_no_protected_one_under_any_spelling() {
+    let dir = tempfile::tempdir().unwrap();
+    let (home, mut node) = (dir.path(), NodeFiles::default());
+    fs::write(home.join("key"), "secret").and_then(|()| fs::write(home.join("open"), "1")).unwrap();
+    fs::hard_link(home.join("key"), home.join("alias")).unwrap();
+    let (path, protected) = (home.to_str().unwrap().into(), vec![home.join("key"), home.join("later")]);
+    node.note("config", &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None });
+    let prepared = PodDir(home.join("pod")).prepare(&spec(vec![mount("/host", None)]), &node).unwrap();
+    assert_eq!(read(&prepared, "/host/open").unwrap(), "1");
+    for name in ["key", "KEY", "key.", "key::$DATA", "alias"] {
+        assert!(read(&prepared, &format!("/host/{name}")).is_err(), "{name}");
+    }
+    let later = prepared.mounts.locate(Path::new("/host/LATER"), Access::Follow);
+    assert_eq!(later.is_ok(), cfg!(target_os = "linux"));
 }

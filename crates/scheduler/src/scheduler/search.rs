@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coracle_base::Rng;
+use coracle_store::View;
 
 use super::Scheduler;
 use crate::affinity::Surroundings;
@@ -10,6 +11,7 @@ use crate::cluster_view::Node;
 use crate::filter::refusal;
 use crate::pod_info::PodInfo;
 use crate::reasons::Refusal;
+use crate::runtimes::{Needs, NodeRuntimes};
 use crate::score::{has_preferences, scores, untolerated};
 use crate::volumes::Volumes;
 
@@ -18,17 +20,29 @@ const SAMPLE_MIN: usize = 100;
 /// The sample during a flood, for pods without preferences. So many pods reach every node through the rotation alone.
 const SAMPLE_IN_FLOOD: usize = 16;
 
+/// The kinds that replace a deleted pod of theirs and count no failure.
+const REPLICATING: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
+
 impl Scheduler {
     /// The best node, or why each of them does not do.
     pub(super) fn find(
         &mut self,
+        view: &View,
         pod: &Arc<PodInfo>,
         volumes: &Volumes,
         rng: &mut Rng,
     ) -> Result<Arc<str>, Vec<(Arc<str>, Refusal)>> {
         let around = self.cluster.surroundings(pod);
         let cluster = &self.cluster;
-        let check = |node: &Node| volumes.refusal(node).or_else(|| refusal(cluster, pod, &around, node));
+        // The only node of a cluster gets every pod, and reports more exactly what it lacks.
+        let (runtimes, stored) = (cluster.runtimes(), view.object(&pod.key));
+        let stored = stored.filter(|_| !runtimes.is_empty() && cluster.nodes().len() > 1);
+        let needs = stored.map(|stored| Needs::of(view, stored, &runtimes)).unwrap_or_default();
+        let check = |node: &Node| {
+            let lack = node.spec.runtimes.as_deref().and_then(|runtimes| needs.refusal(runtimes));
+            let lack = lack.map(|why| Refusal::after(None, why.into(), false));
+            lack.or_else(|| volumes.refusal(node)).or_else(|| refusal(cluster, pod, &around, node))
+        };
         if let Some(node) = pod.only_node.as_deref().and_then(|name| cluster.node(name))
             && check(node).is_none()
         {
@@ -49,6 +63,14 @@ impl Scheduler {
                 untainted += usize::from(untolerated(pod, node) == 0);
                 fit.push(node);
             }
+        }
+        // A node deletes a replica that it cannot run. Other pods and claims keep their first node, and a node with Docker runs both kinds.
+        let is_replica = stored.and_then(|stored| stored.metadata().controller());
+        let is_replica =
+            pod.claims.is_empty() && is_replica.is_some_and(|owner| REPLICATING.contains(&owner.kind.as_str()));
+        let runs_containers = |node: &&Node| node.spec.runtimes.as_deref().map(NodeRuntimes::runs_containers);
+        if needs.is_uncertain && !is_replica && fit.iter().any(|node| runs_containers(node) == Some(true)) {
+            fit.retain(|node| runs_containers(node) != Some(false));
         }
         best(pod, &around, &fit, rng)
             .ok_or_else(|| refused.into_iter().map(|(node, why)| (Arc::clone(&node.name), why)).collect())

@@ -31,6 +31,8 @@ pub(crate) struct Topic {
     /// Some changes up to here were gone before they could be seen.
     unseen: Revision,
     facts: Vec<Fact>,
+    /// The changes in other namespaces. A resource has one window, as in Kubernetes, so they also end a watch.
+    elsewhere: Vec<(Revision, Timestamp)>,
 }
 
 /// A client's position in a topic.
@@ -55,7 +57,7 @@ fn broken(why: String) -> Checked {
 
 impl Topic {
     pub(crate) fn new(resource: GroupResource, namespace: Option<String>, since: Revision) -> Self {
-        Self { resource, namespace, since, unseen: Revision(0), facts: Vec::new() }
+        Self { resource, namespace, since, unseen: Revision(0), facts: Vec::new(), elsewhere: Vec::new() }
     }
 
     /// Notes the changes after a view whose last entry was made at a time.
@@ -66,6 +68,7 @@ impl Topic {
             };
             let (namespace, name) = (object.key().namespace.to_string(), object.key().name.to_string());
             if self.namespace.as_ref().is_some_and(|wanted| *wanted != namespace) {
+                self.elsewhere.push((change.revision, before));
                 continue;
             }
             let kind = match (&change.old, &change.new) {
@@ -148,6 +151,9 @@ impl Topic {
     pub(crate) fn expired(&self, cursor: Cursor, window: Duration, now: Timestamp) -> Checked {
         match self.facts.get(cursor.next) {
             _ if cursor.position < self.since.max(self.unseen) => Ok(()),
+            _ if self.elsewhere.iter().any(|(revision, at)| *revision > cursor.position && *at + window < now) => {
+                Ok(())
+            }
             Some(missed) if missed.at + window < now => Ok(()),
             missed => {
                 let why = format!("{} is too old, and what comes next is {missed:?}, at {now}", cursor.position);

@@ -364,6 +364,8 @@ impl World {
                 }
             }
             Output::Readable(id) => {
+                let has_view = self.members[m].plane.as_ref().is_none_or(|plane| plane.current_view().is_some());
+                assert!(has_view, "member {} allows a read before it shows its state", m + 1);
                 if let Some(flow) = self.members[m].reads.remove(&id) {
                     self.readable(flow);
                 }

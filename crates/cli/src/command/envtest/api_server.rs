@@ -1,4 +1,4 @@
-//! The stand-in for kube-apiserver: a cluster in memory, configured by that server's flags. `docs/envtest.md` lists them.
+//! The stand-in for kube-apiserver: a cluster in memory, configured by that server's flags. `docs/reference/envtest.md` lists them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};

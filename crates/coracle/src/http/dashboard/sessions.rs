@@ -9,6 +9,7 @@ use coracle_api::{Reason, Status, UserInfo};
 use coracle_base::Timestamp;
 use tokio_util::sync::CancellationToken;
 
+use crate::keyring::Credential;
 use crate::tls::{fingerprint, random_token};
 
 /// Tells a session's token from other bearer tokens.
@@ -28,6 +29,8 @@ pub(super) struct Session {
     pub(super) user: UserInfo,
     /// The `Authorization` header that made the link. The session works only while that token is valid.
     pub(super) credential: Option<String>,
+    /// The token or certificate that made the link. Its revocation ends the session.
+    pub(super) made_by: Option<Credential>,
     pub(super) expires: Timestamp,
     /// Cancelled when the session ends early.
     pub(super) ended: CancellationToken,
@@ -35,7 +38,7 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(user: UserInfo, credential: Option<String>, expires: Timestamp) -> Self {
-        Self { user, credential, expires, ended: CancellationToken::new() }
+        Self { user, credential, made_by: None, expires, ended: CancellationToken::new() }
     }
 
     /// The user's namespace, if the user is a ServiceAccount.

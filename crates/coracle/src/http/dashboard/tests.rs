@@ -3,6 +3,7 @@ use http_body_util::BodyExt as _;
 use tower::ServiceExt as _;
 
 use super::*;
+use crate::keyring::{Credential, Holder};
 use crate::{Cluster, ClusterClock};
 
 const OWN: (&str, &str) = ("origin", "https://desk:6443");
@@ -61,7 +62,7 @@ async fn viewer(cluster: &Cluster) -> String {
     cluster.apply(binding).await.unwrap();
     // The role `view` is aggregated by a controller.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let answer = value(ask(cluster, cluster.token(), &format!("POST {ACCOUNT}/token"), &[]).await).await;
+    let answer = value(ask(cluster, &cluster.token(), &format!("POST {ACCOUNT}/token"), &[]).await).await;
     answer["status"]["token"].as_str().unwrap().to_owned()
 }
 
@@ -69,7 +70,7 @@ async fn viewer(cluster: &Cluster) -> String {
 async fn a_link_works_once_and_for_five_minutes() {
     let cluster = cluster().await;
     assert_eq!(ask(&cluster, "", LINKS, &[]).await.status(), 403);
-    let (used, late) = (code(&cluster, cluster.token()).await, code(&cluster, cluster.token()).await);
+    let (used, late) = (code(&cluster, &cluster.token()).await, code(&cluster, &cluster.token()).await);
     assert_eq!(ask(&cluster, &format!("{TOKEN_PREFIX}{used}"), PODS, &[]).await.status(), 401, "a code is no token");
     let session = redeem(&cluster, &used).await.unwrap();
     assert_eq!(redeem(&cluster, &used).await, None);
@@ -86,7 +87,7 @@ async fn a_session_has_the_rights_of_its_token_and_ends_with_it() {
     let session = sign_in(&cluster, &viewer(&cluster).await).await;
     assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 200);
     assert_eq!(ask(&cluster, &session, "GET /api/v1/namespaces/default/secrets", &[]).await.status(), 403);
-    assert_eq!(ask(&cluster, cluster.token(), &format!("DELETE {ACCOUNT}"), &[]).await.status(), 200);
+    assert_eq!(ask(&cluster, &cluster.token(), &format!("DELETE {ACCOUNT}"), &[]).await.status(), 200);
     assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 401);
     cluster.shutdown().await;
 }
@@ -99,7 +100,7 @@ async fn a_session_and_its_watches_end_with_its_certificate_or_at_sign_out() {
     certified.extensions_mut().insert(Certified { user: UserInfo::admin("joe"), expires });
     let offer = value(send(&cluster, certified).await).await;
     let short = redeem(&cluster, offer["links"][0].as_str().unwrap().split_once('=').unwrap().1).await.unwrap();
-    for (session, seconds) in [(sign_in(&cluster, cluster.token()).await, 0), (short, 60)] {
+    for (session, seconds) in [(sign_in(&cluster, &cluster.token()).await, 0), (short, 60)] {
         let (began, watch) =
             (tokio::time::Instant::now(), ask(&cluster, &session, &format!("{PODS}?watch=1"), &[]).await);
         if seconds == 0 {
@@ -115,7 +116,7 @@ async fn a_session_and_its_watches_end_with_its_certificate_or_at_sign_out() {
 #[tokio::test(start_paused = true)]
 async fn other_origins_and_the_proxy_cannot_use_a_session() {
     let cluster = cluster().await;
-    let session = sign_in(&cluster, cluster.token()).await;
+    let session = sign_in(&cluster, &cluster.token()).await;
     let node_port = ("origin", "https://desk:30443");
     for header in [node_port, ("origin", "null"), ("sec-fetch-site", "same-site"), ("upgrade", "websocket")] {
         assert_eq!(ask(&cluster, &session, PODS, &[header]).await.status(), 403, "{header:?}");
@@ -164,9 +165,10 @@ async fn a_user_sees_only_the_calls_within_readable_namespaces() {
         );
         drop(coracle_network::dialer::dial_from_pod(&cluster.server().api.data_plane, &from, &to).await);
     }
+    let admin = cluster.token();
     let calls =
         async |token| value(ask(&cluster, token, "GET /coracle/v1/dashboard/calls", &[]).await).await["items"].take();
-    assert_eq!(calls(cluster.token()).await.as_array().unwrap().len(), 4);
+    assert_eq!(calls(&admin).await.as_array().unwrap().len(), 4);
     let from = json!({"resource": "pods", "namespace": "default", "name": "a"});
     assert_eq!(calls(&viewer).await, json!([{"namespace": "default", "service": "a", "from": from, "connections": 1}]));
     cluster.shutdown().await;
@@ -177,4 +179,19 @@ fn all_files_of_the_page_are_served_and_stay_under_300_kb() {
     let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard")).unwrap();
     assert_eq!(folder.count(), files::FILES.len());
     assert!(files::FILES.iter().map(|(_, text)| text.len()).sum::<usize>() < 300_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_ends_with_the_revocation_of_the_certificate_that_made_it() {
+    let cluster = cluster().await;
+    let (server, mut certified) = (cluster.server(), request("", LINKS, &[], &json!({})));
+    let expires = server.replica.now().wall + Duration::from_hours(1);
+    let holder = Holder::User { name: "joe".into(), signed_at: server.replica.view().revision() };
+    certified.extensions_mut().insert(Certified { user: UserInfo::admin("joe"), expires });
+    certified.extensions_mut().insert(Credential::new(&server.api.keyring.identity(), holder));
+    let offer = value(send(&cluster, certified).await).await;
+    let session = redeem(&cluster, offer["links"][0].as_str().unwrap().split_once('=').unwrap().1).await.unwrap();
+    assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 200);
+    assert_eq!(ask(&cluster, &cluster.token(), "POST /coracle/v1/users/revoke?name=joe", &[]).await.status(), 200);
+    assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 401);
 }

@@ -202,3 +202,14 @@ async fn guests_of_a_cluster_that_is_gone_run_no_more() {
     tokio::time::sleep(Duration::from_hours(10)).await;
     assert!(real.elapsed() < REAL_TIME_MAX);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_import_ends_the_back_off_of_a_pod_that_waits_for_the_image() {
+    let cluster = cluster().await;
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: late}, spec: {restartPolicy: Never, containers: [{name: c, image: late}]}}";
+    cluster.apply(pod).await.unwrap();
+    // The back-off has reached five minutes by then.
+    tokio::time::sleep(std::time::Duration::from_secs(400)).await;
+    cluster.add_image("late", COMMAND.as_bytes()).unwrap();
+    cluster.wait_for("pod/late", coracle::Condition::Complete, std::time::Duration::from_secs(5)).await.unwrap();
+}

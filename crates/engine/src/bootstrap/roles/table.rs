@@ -16,17 +16,23 @@ pub(super) struct Role {
 /// One of its rules; words are parted by spaces.
 #[derive(Debug)]
 pub(super) enum Rule {
-    /// Verbs on the resources of a group.
+    /// Verbs on the resources of groups. The core group is the empty word.
     On(&'static str, &'static str, &'static str),
+    /// The same for the object of one name.
+    Named(&'static str, &'static str, &'static str, &'static str),
     /// Verbs on paths.
     At(&'static str, &'static str),
 }
 
-use Rule::{At, On};
+use Rule::{At, Named, On};
 
 const READ: &str = "get list watch";
 const WRITE: &str = "create delete deletecollection patch update";
 const READ_WRITE: &str = "create delete deletecollection get list patch update watch";
+const CERTIFICATES: &str = "certificates.k8s.io";
+const RECORD_EVENTS: Rule = On("create patch update", " events.k8s.io", "events");
+const REVIEW_TOKENS: Rule = On("create", "authentication.k8s.io", "tokenreviews");
+const REVIEW_ACCESS: Rule = On("create", "authorization.k8s.io", "subjectaccessreviews");
 
 const fn role(name: &'static str, rules: &'static [Rule]) -> Role {
     Role { name, aggregated_to: &[], aggregates: None, rules }
@@ -51,13 +57,7 @@ pub(super) const ROLES: &[Role] = &[
         ],
     ),
     role("system:public-info-viewer", &[At("get", "/healthz /livez /readyz /version /version/")]),
-    role(
-        "system:auth-delegator",
-        &[
-            On("create", "authentication.k8s.io", "tokenreviews"),
-            On("create", "authorization.k8s.io", "subjectaccessreviews"),
-        ],
-    ),
+    role("system:auth-delegator", &[REVIEW_TOKENS, REVIEW_ACCESS]),
     role("system:service-account-issuer-discovery", &[At("get", "/.well-known/openid-configuration /openid/v1/jwks")]),
     Role { name: "admin", aggregated_to: &[], aggregates: Some("admin"), rules: &[] },
     Role { name: "edit", aggregated_to: &["admin"], aggregates: Some("edit"), rules: &[] },
@@ -65,6 +65,105 @@ pub(super) const ROLES: &[Role] = &[
     Role { name: "system:aggregate-to-admin", aggregated_to: &["admin"], aggregates: None, rules: ADMIN },
     Role { name: "system:aggregate-to-edit", aggregated_to: &["edit"], aggregates: None, rules: EDIT },
     Role { name: "system:aggregate-to-view", aggregated_to: &["view"], aggregates: None, rules: VIEW },
+    role(
+        "system:certificates.k8s.io:certificatesigningrequests:nodeclient",
+        &[On("create", CERTIFICATES, "certificatesigningrequests/nodeclient")],
+    ),
+    role(
+        "system:certificates.k8s.io:certificatesigningrequests:selfnodeclient",
+        &[On("create", CERTIFICATES, "certificatesigningrequests/selfnodeclient")],
+    ),
+    role(
+        "system:certificates.k8s.io:kube-apiserver-client-approver",
+        &[Named("approve", CERTIFICATES, "signers", "kubernetes.io/kube-apiserver-client")],
+    ),
+    role(
+        "system:certificates.k8s.io:kube-apiserver-client-kubelet-approver",
+        &[Named("approve", CERTIFICATES, "signers", "kubernetes.io/kube-apiserver-client-kubelet")],
+    ),
+    role(
+        "system:certificates.k8s.io:kubelet-serving-approver",
+        &[Named("approve", CERTIFICATES, "signers", "kubernetes.io/kubelet-serving")],
+    ),
+    role(
+        "system:certificates.k8s.io:legacy-unknown-approver",
+        &[Named("approve", CERTIFICATES, "signers", "kubernetes.io/legacy-unknown")],
+    ),
+    role("system:heapster", &[On(READ, "", "events namespaces nodes pods"), On(READ, "extensions", "deployments")]),
+    role("system:kube-aggregator", &[On(READ, "", "endpoints services")]),
+    role("system:kube-controller-manager", CONTROLLER_MANAGER),
+    role("system:kube-dns", &[On("list watch", "", "endpoints services")]),
+    role("system:kube-scheduler", SCHEDULER),
+    role(
+        "system:kubelet-api-admin",
+        &[
+            On("get list proxy watch", "", "nodes"),
+            On("*", "", "nodes/configz nodes/healthz nodes/log nodes/metrics nodes/pods nodes/proxy nodes/stats"),
+        ],
+    ),
+    role("system:node-bootstrapper", &[On("create get list watch", CERTIFICATES, "certificatesigningrequests")]),
+    role("system:node-problem-detector", &[RECORD_EVENTS, On("get", "", "nodes"), On("patch", "", "nodes/status")]),
+    role(
+        "system:node-proxier",
+        &[
+            RECORD_EVENTS,
+            On(READ, "", "nodes"),
+            On("list watch", "", "endpoints services"),
+            On("list watch", "networking.k8s.io", "servicecidrs"),
+            On("list watch", "discovery.k8s.io", "endpointslices"),
+        ],
+    ),
+    role(
+        "system:persistent-volume-provisioner",
+        &[
+            RECORD_EVENTS,
+            On("watch", "", "events"),
+            On("create delete get list watch", "", "persistentvolumes"),
+            On("get list update watch", "", "persistentvolumeclaims"),
+            On(READ, "storage.k8s.io", "storageclasses"),
+        ],
+    ),
+    role(
+        "system:volume-scheduler",
+        &[
+            On("get list patch update watch", "", "persistentvolumeclaims persistentvolumes"),
+            On(READ, "storage.k8s.io", "storageclasses"),
+        ],
+    ),
+];
+
+const CONTROLLER_MANAGER: &[Rule] = &[
+    RECORD_EVENTS,
+    REVIEW_TOKENS,
+    REVIEW_ACCESS,
+    On("create", "coordination.k8s.io", "leases"),
+    Named("get update", "coordination.k8s.io", "leases", "kube-controller-manager"),
+    On("create get update", "", "secrets serviceaccounts"),
+    On("delete", "", "secrets"),
+    On("get", "", "configmaps namespaces"),
+    On("create", "", "serviceaccounts/token"),
+    On("list watch", "*", "*"),
+];
+
+const SCHEDULER: &[Rule] = &[
+    RECORD_EVENTS,
+    REVIEW_TOKENS,
+    REVIEW_ACCESS,
+    On("create", "coordination.k8s.io", "leases"),
+    Named("get list update watch", "coordination.k8s.io", "leases", "kube-scheduler"),
+    On(READ_WRITE, "coordination.k8s.io", "leasecandidates"),
+    On(READ, "", "namespaces nodes persistentvolumeclaims persistentvolumes pods replicationcontrollers services"),
+    On("delete", "", "pods"),
+    On("create", "", "bindings pods/binding"),
+    On("patch update", "", "pods/status"),
+    On("update", "", "pods/finalizers"),
+    On(READ, "apps extensions", "replicasets"),
+    On(READ, "apps", "statefulsets"),
+    On(READ, "policy", "poddisruptionbudgets"),
+    On(READ, "storage.k8s.io", "csidrivers csinodes csistoragecapacities volumeattachments"),
+    On(READ, "resource.k8s.io", "deviceclasses resourceclaims resourceclaims/status resourceslices"),
+    On("patch update", "resource.k8s.io", "resourceclaims resourceclaims/binding resourceclaims/status"),
+    On("create delete", "resource.k8s.io", "resourceclaims"),
 ];
 
 const ADMIN: &[Rule] = &[

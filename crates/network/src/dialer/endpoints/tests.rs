@@ -22,8 +22,8 @@ fn view(services: &[Value], slices: &[Value]) -> View {
         Write::Put { key, body: canonical_json(object).into(), attributes }
     };
     let writes = services.iter().map(|o| put(&SERVICES, o)).chain(slices.iter().map(|o| put(&ENDPOINT_SLICES, o)));
-    let transaction = Transaction { writes: writes.collect(), ..Transaction::default() };
-    store.apply(1, &Entry { time: Timestamp::EPOCH, transactions: vec![transaction] }).remove(0).unwrap();
+    let transactions = writes.map(|write| Transaction { writes: vec![write], ..Transaction::default() }).collect();
+    assert!(store.apply(1, &Entry { time: Timestamp::EPOCH, transactions }).iter().all(Result::is_ok));
     store.view()
 }
 
@@ -91,6 +91,24 @@ fn names(endpoints: &[Endpoint]) -> Vec<String> {
 #[track_caller]
 fn tried(view: &View, to: &ServicePort) -> Vec<String> {
     names(&candidates(view, to).unwrap().endpoints)
+}
+
+#[test]
+fn remembered_endpoints_hold_for_one_revision_and_one_way_to_the_service() {
+    let (turns, mut local) = (Turns::default(), web());
+    local["spec"]["internalTrafficPolicy"] = "Local".into();
+    let slices =
+        [slice("web", 8080, &[("10.0.0.1", ""), ("10.0.0.2", "on n2")]), slice("web", 81, &[("10.0.0.3", "")])];
+    let (before, after) = (view(&[local.clone()], &slices[..1]), view(&[local], &slices));
+    for (view, way, count) in [
+        (&before, Via::Anyhow, 2),
+        (&before, Via::Inside("n2".into()), 1),
+        (&before, Via::Anyhow, 2),
+        (&after, Via::Anyhow, 3),
+        (&before, Via::Anyhow, 2),
+    ] {
+        assert_eq!(turns.candidates(view, &via("web", way)).unwrap().endpoints.len(), count);
+    }
 }
 
 #[test]

@@ -111,3 +111,15 @@ fn the_youngest_service_loses_ports_when_the_machine_has_no_room() {
     assert_eq!(wanted.doors.keys().map(|door| door.port).collect::<Vec<_>>(), [80, 90, 91]);
     assert_eq!(wanted.crowded_out, BTreeSet::from([ObjectKey::new(SERVICES, "shop", "new")]));
 }
+
+#[test]
+fn udp_and_port_53_are_opened_on_each_address() {
+    let ports = json!([{"port": 53}, {"port": 80}, {"port": 123, "protocol": "UDP"}]);
+    let view = view(&[service("web", "00", json!({"type": "LoadBalancer", "ports": ports}))]);
+    let own = ["192.0.2.1", "192.0.2.2", "fd00::1"].map(|address| address.parse().unwrap()).into();
+    let reserved = ReservedPorts { members: Vec::new() };
+    let with = |room| wanted(&view, [0, 0, 0, 0].into(), &own, &reserved, room).on_each_address(&own, room);
+    let open: Vec<_> = with(5).doors.keys().map(|door| format!("{}:{}", door.address, door.port)).collect();
+    assert_eq!(open, ["0.0.0.0:80", "192.0.2.1:53", "192.0.2.1:123", "192.0.2.2:53", "192.0.2.2:123"]);
+    assert_eq!((with(4).doors.len(), with(4).crowded_out.len()), (4, 1));
+}

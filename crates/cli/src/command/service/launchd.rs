@@ -1,0 +1,103 @@
+//! The service on macOS. Source of the rules: launchd.plist(5) and launchctl(1).
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use serde_json::json;
+
+use super::unit::Launch;
+use super::{output, remove_unit, until};
+use crate::background;
+
+const LABEL: &str = "dev.coracle.member";
+
+/// Root gets a daemon, which starts at boot. Another user gets an agent, which starts at login.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Manager {
+    System,
+    User,
+}
+
+#[expect(clippy::unused_self, clippy::unnecessary_wraps, reason = "all managers have the same methods")]
+impl Manager {
+    pub(super) fn own() -> Self {
+        if rustix::process::geteuid().is_root() { Self::System } else { Self::User }
+    }
+
+    pub(super) fn path(self) -> Result<PathBuf> {
+        let folder = match self {
+            Self::System => PathBuf::from("/Library/LaunchDaemons"),
+            Self::User => dirs::home_dir().context("this user has no home")?.join("Library/LaunchAgents"),
+        };
+        Ok(folder.join(format!("{LABEL}.plist")))
+    }
+
+    pub(super) fn text(self, launch: &Launch) -> Result<String> {
+        let log = self.log(&launch.data_dir());
+        let job = json!({
+            "Label": LABEL,
+            "ProgramArguments": launch.program_arguments,
+            "EnvironmentVariables": launch.environment_variables,
+            "RunAtLoad": true,
+            "KeepAlive": {"SuccessfulExit": false},
+            "ExitTimeOut": 90,
+            // launchd throttles the processor and the disk of other types, which would delay heartbeats.
+            "ProcessType": "Interactive",
+            "StandardOutPath": log,
+            "StandardErrorPath": log,
+        });
+        let mut text = Vec::new();
+        plist::to_writer_xml(&mut text, &job)?;
+        Ok(String::from_utf8(text)?)
+    }
+
+    pub(super) fn parse(unit: &str) -> Option<Launch> {
+        plist::from_bytes(unit.as_bytes()).ok()
+    }
+
+    pub(super) fn process(self) -> Result<String> {
+        Ok(self.property("pid").unwrap_or_default())
+    }
+
+    pub(super) fn state(self) -> Result<String> {
+        Ok(self.property("state").unwrap_or_else(|| "not loaded".into()))
+    }
+
+    pub(super) fn log(self, data_dir: &Path) -> String {
+        background::output_path(data_dir).unwrap_or_default().display().to_string()
+    }
+
+    pub(super) fn restart(self, data_dir: &Path) -> Result<()> {
+        // launchd would create the file for every user to read.
+        background::open(&background::output_path(data_dir)?).context("cannot create the service's log")?;
+        self.unload()?;
+        output("launchctl", &["enable", &self.target()])?;
+        output("launchctl", &["bootstrap", &self.domain(), &self.path()?.to_string_lossy()])?;
+        let has_ended = || self.property("last exit code").is_some_and(|code| code.starts_with(char::is_numeric));
+        until("start", || Ok(self.state()? == "running" || has_ended()))
+    }
+
+    pub(super) fn uninstall(self) -> Result<()> {
+        self.unload()?;
+        remove_unit(&self.path()?)
+    }
+
+    fn unload(self) -> Result<()> {
+        // The command also fails for a job that is not loaded or still stops, so only the state counts.
+        let asked = output("launchctl", &["bootout", &self.target()]);
+        until("stop", || Ok(self.property("state").is_none())).map_err(|late| asked.err().unwrap_or(late))
+    }
+
+    fn domain(self) -> String {
+        if self == Self::System { "system".into() } else { format!("gui/{}", rustix::process::geteuid().as_raw()) }
+    }
+
+    fn target(self) -> String {
+        format!("{}/{LABEL}", self.domain())
+    }
+
+    fn property(self, name: &str) -> Option<String> {
+        let text = output("launchctl", &["print", &self.target()]).ok()?;
+        text.lines().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix(" = ")).map(str::to_owned)
+    }
+}

@@ -1,0 +1,33 @@
+//! What the copies of images need of a runtime's store.
+
+use std::fmt;
+
+use coracle_api::images::ImageVersion;
+use coracle_engine::member_controller::LocalImage;
+use futures_util::future::BoxFuture;
+
+use crate::transfer::Chunks;
+
+/// Work in a store. The error is the reason of a failure.
+pub(crate) type Work<'a, T> = BoxFuture<'a, Result<T, String>>;
+
+/// The images of one runtime of a node. All names are canonical.
+pub(crate) trait Store: fmt::Debug + Send + Sync {
+    /// Whether it holds container images, and not WebAssembly.
+    fn holds_containers(&self) -> bool;
+
+    /// The names of the images that belong in the cluster's list although no pod has asked for them. It may wait for the disk.
+    fn imported(&self) -> Vec<String>;
+
+    /// The image of a name.
+    fn find<'a>(&'a self, name: &'a str) -> Work<'a, Option<LocalImage>>;
+
+    /// The contents of an image that [`Self::find`] gave.
+    fn export<'a>(&'a self, name: &'a str, found: &'a ImageVersion) -> Work<'a, Chunks>;
+
+    /// Takes such contents in and verifies them. The name points at them only after the returned work.
+    fn receive<'a>(&'a self, version: &'a ImageVersion, contents: Chunks) -> Work<'a, Work<'a, ()>>;
+
+    /// Removes a name. An unknown one is no error.
+    fn remove<'a>(&'a self, name: &'a str) -> Work<'a, ()>;
+}

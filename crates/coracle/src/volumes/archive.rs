@@ -1,0 +1,288 @@
+//! The files of a volume as one stream: a tar archive with the folder `files`, and then the file `summary`.
+//!
+//! A pod may change the folder while it is read, and may be hostile. So all paths resolve inside the folder, and no link is followed.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error as _;
+use std::io::{self, Read, Write};
+use std::path::{Component, Path, PathBuf};
+
+use cap_std::fs::{Dir, Metadata, OpenOptions};
+use coracle_disk::folders::{create_private_dir, remove_dir};
+use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+use tar::{EntryType, Header};
+
+/// The names at the top of an archive.
+pub(crate) const FILES: &str = "files";
+const SUMMARY: &str = "summary";
+
+/// The most bytes of an archive. A hole in a file counts in full.
+pub(crate) const BYTES_MAX: u64 = 1 << 40;
+/// The most files, folders and links of a volume.
+const ENTRIES_MAX: usize = 4_000_000;
+/// The longest path in a volume. With the path of a data directory it must stay below the system's bound.
+const PATH_BYTES_MAX: usize = 3_000;
+/// The largest summary.
+const SUMMARY_BYTES_MAX: u64 = 64 << 10;
+
+/// The end of an archive.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Summary {
+    /// The SHA-256 digest of all paths, contents and links.
+    checksum: String,
+    /// Whether the folder changed while it was read. The archive may then mix the states of several moments.
+    pub(crate) has_changed: bool,
+    /// Two of the files' owners at most, besides the member's own user.
+    owners: BTreeSet<u32>,
+    /// Why the archive is incomplete. A stream between members could not carry the reason otherwise.
+    error: Option<String>,
+}
+
+/// An error with its cause, which the tar library leaves out.
+pub(crate) fn sentence(error: &io::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
+}
+
+/// Writes the archive of a folder. It keeps modes, owners, times of files, and links. It leaves out sockets, pipes and devices.
+///
+/// # Errors
+///
+/// Only when `out` fails. The summary has any other failure.
+pub(crate) fn pack(folder: &Path, out: &mut dyn Write) -> io::Result<Summary> {
+    let (mut tar, mut summary) = (tar::Builder::new(out), Summary::default());
+    if let Err(error) = add_files(folder, &mut tar, &mut summary) {
+        let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
+        let advice = if is_refused { "; only root reads the files of a container's other users" } else { "" };
+        summary.error = Some(format!("{error}{advice}"));
+    }
+    let (text, mut header) = (serde_json::to_vec(&summary)?, Header::new_gnu());
+    header.set_size(text.len() as u64);
+    header.set_mode(0o600);
+    header.set_uid(0);
+    header.set_gid(0);
+    tar.append_data(&mut header, SUMMARY, text.as_slice())?;
+    tar.finish().map(|()| summary)
+}
+
+fn add_files(folder: &Path, tar: &mut tar::Builder<&mut dyn Write>, summary: &mut Summary) -> io::Result<()> {
+    let top = Dir::open_ambient_dir(folder, cap_std::ambient_authority())?;
+    let (mut sum, mut bytes, mut first_names) = (Context::new(&SHA256), 0_u64, BTreeMap::<_, PathBuf>::new());
+    let before = walk(&top, |path, found| {
+        let (Facts { mode, owner, inode }, name) = (facts(found), Path::new(FILES).join(path));
+        let mut header = Header::new_gnu();
+        header.set_size(0);
+        header.set_mode(mode);
+        header.set_uid(owner.0.into());
+        header.set_gid(owner.1.into());
+        header.set_mtime(
+            found.modified()?.into_std().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_secs(),
+        );
+        let first = inode.filter(|_| found.is_file()).map(|inode| first_names.entry(inode));
+        let (kind, target) = match &first {
+            Some(Entry::Occupied(first)) => (EntryType::Link, Some(first.get().clone())),
+            _ if found.is_symlink() => (EntryType::Symlink, Some(top.read_link_contents(path)?)),
+            _ if found.is_dir() => (EntryType::Directory, None),
+            _ if found.is_file() => (EntryType::Regular, None),
+            _ => return Ok(()),
+        };
+        let file = (kind == EntryType::Regular).then(|| open(&top, path)).transpose()?;
+        let length = if file.is_some() { found.len() } else { 0 };
+        // The headers of an entry take less than this.
+        bytes = bytes.saturating_add(length).saturating_add(16 << 10);
+        if bytes > BYTES_MAX {
+            return Err(io::Error::other(format!("the volume has more than {BYTES_MAX} bytes")));
+        }
+        if owner.0 != own_user() && summary.owners.len() < 2 {
+            summary.owners.insert(owner.0);
+        }
+        header.set_entry_type(kind);
+        header.set_size(length);
+        sum.update(&[kind.as_byte()]);
+        sum.update(&length.to_be_bytes());
+        for path in [Some(path), target.as_deref()].into_iter().flatten() {
+            add_path(&mut sum, path);
+        }
+        if let Some(Entry::Vacant(first)) = first {
+            first.insert(name.clone());
+        }
+        match (target, file) {
+            (Some(target), _) => tar.append_link(&mut header, name, target),
+            // The header has promised a length, also for a file that shrinks now.
+            (_, Some(file)) => {
+                tar.append_data(&mut header, name, Summed(file.chain(io::repeat(0)).take(length), &mut sum))
+            }
+            _ => tar.append_data(&mut header, name, io::empty()),
+        }
+    })?;
+    summary.checksum = hex::encode(sum.finish());
+    summary.has_changed = walk(&top, |_, _| Ok(()))? != before;
+    Ok(())
+}
+
+/// Visits a folder and all below it, in the order of their names. Returns a digest of their names, sizes and times.
+fn walk(top: &Dir, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) -> io::Result<Vec<u8>> {
+    let (mut waiting, mut count, mut stamps) = (vec![PathBuf::from(".")], 0, Context::new(&SHA256));
+    while let Some(path) = waiting.pop() {
+        let mut step = || -> io::Result<()> {
+            let found = top.symlink_metadata(&path)?;
+            add_path(&mut stamps, &path);
+            stamps.update(format!("{} {:?}", found.len(), found.modified()?).as_bytes());
+            visit(&path, &found)?;
+            let first = waiting.len();
+            for entry in found.is_dir().then(|| top.read_dir(&path)).transpose()?.into_iter().flatten() {
+                let inner = path.join(entry?.file_name());
+                count += 1;
+                if count > ENTRIES_MAX || inner.as_os_str().len() > PATH_BYTES_MAX {
+                    let bounds =
+                        format!("a volume may have {ENTRIES_MAX} entries, with paths of {PATH_BYTES_MAX} bytes");
+                    return Err(io::Error::other(bounds));
+                }
+                waiting.push(inner);
+            }
+            waiting[first..].sort_by(|a, b| b.cmp(a));
+            Ok(())
+        };
+        match step() {
+            // A pod has removed it. That changed the time of its folder, so the second walk notices.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && path != Path::new(".") => {}
+            Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+            Ok(()) => {}
+        }
+    }
+    Ok(stamps.finish().as_ref().to_vec())
+}
+
+/// Adds a path by its components, because an archive does not keep a `.` or a double `/`.
+fn add_path(sum: &mut Context, path: &Path) {
+    for part in path.components().filter(|part| *part != Component::CurDir) {
+        sum.update(part.as_os_str().as_encoded_bytes());
+        sum.update(b"/");
+    }
+    sum.update(b"\0");
+}
+
+/// A reader that adds its bytes to a digest.
+struct Summed<'a, R>(R, &'a mut Context);
+
+impl<R: Read> Read for Summed<'_, R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.0.read(into).inspect(|count| self.1.update(&into[..*count]))
+    }
+}
+
+/// Unpacks an archive into the new folder `staging`, reads the files again, and compares them with the summary.
+/// They are then in [`FILES`] below `staging`. Nothing is left after a failure.
+pub(crate) fn unpack(archive: impl Read, staging: &Path) -> io::Result<Summary> {
+    remove_dir(staging)?;
+    create_private_dir(staging)?;
+    let mut tar = tar::Archive::new(archive.take(BYTES_MAX));
+    tar.set_preserve_permissions(true);
+    tar.set_preserve_ownerships(cfg!(unix) && own_user() == 0);
+    let verified = tar.unpack(staging).and_then(|()| {
+        // A worker may be the sender, and a link would make another folder of this machine the volume.
+        let found = |name| staging.join(name).symlink_metadata().ok();
+        found(SUMMARY).filter(std::fs::Metadata::is_file).ok_or_else(incomplete)?;
+        let summary = read_summary(std::fs::File::open(staging.join(SUMMARY))?)?;
+        found(FILES).filter(std::fs::Metadata::is_dir).ok_or_else(incomplete)?;
+        if let Some(owner) = summary.owners.iter().find(|owner| ![0, **owner].contains(&own_user())) {
+            return Err(io::Error::other(format!(
+                "some files belong to user {owner}, and only root can give them that owner"
+            )));
+        }
+        let found = pack(&staging.join(FILES), &mut io::sink())?;
+        match found.error {
+            Some(why) => Err(io::Error::other(why)),
+            None if found.checksum == summary.checksum => Ok(summary),
+            None => Err(io::Error::other("the copy differs from the original")),
+        }
+    });
+    verified.inspect_err(|_| drop(remove_dir(staging)))
+}
+
+/// The summary of a complete archive.
+pub(crate) fn summary(archive: impl Read) -> io::Result<Summary> {
+    for entry in tar::Archive::new(archive).entries()? {
+        let entry = entry?;
+        if *entry.path_bytes() == *SUMMARY.as_bytes() {
+            return read_summary(entry);
+        }
+    }
+    Err(incomplete())
+}
+
+fn read_summary(text: impl Read) -> io::Result<Summary> {
+    let mut summary: Summary = serde_json::from_reader(text.take(SUMMARY_BYTES_MAX))?;
+    summary.error.take().map_or(Ok(summary), |why| Err(io::Error::other(format!("the files cannot be read: {why}"))))
+}
+
+fn incomplete() -> io::Error {
+    io::Error::other("the archive of the files is incomplete")
+}
+
+/// What only Unix knows of a file.
+struct Facts {
+    mode: u32,
+    /// The user and the group.
+    owner: (u32, u32),
+    /// The device and the inode of a file with several names.
+    inode: Option<(u64, u64)>,
+}
+
+#[cfg(unix)]
+fn facts(found: &Metadata) -> Facts {
+    use cap_std::fs::MetadataExt as _;
+    let inode = (found.nlink() > 1).then(|| (found.dev(), found.ino()));
+    Facts { mode: found.mode() & 0o7777, owner: (found.uid(), found.gid()), inode }
+}
+
+#[cfg(not(unix))]
+fn facts(found: &Metadata) -> Facts {
+    Facts { mode: if found.is_dir() { 0o777 } else { 0o666 }, owner: (0, 0), inode: None }
+}
+
+#[cfg(unix)]
+fn own_user() -> u32 {
+    rustix::process::geteuid().as_raw()
+}
+
+#[cfg(not(unix))]
+fn own_user() -> u32 {
+    0
+}
+
+/// Opens a regular file. A pod may have put a pipe in its place, and opening that would wait for a writer.
+fn open(top: &Dir, path: &Path) -> io::Result<cap_std::fs::File> {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    cap_std::fs::OpenOptionsExt::custom_flags(&mut options, rustix::fs::OFlags::NONBLOCK.bits().cast_signed());
+    let file = top.open_with(path, options.read(true))?;
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::ErrorKind::NotFound.into()) }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_whose_top_is_a_link_to_another_folder_is_refused() {
+        let (other, node) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (mut honest, mut tar) = (Vec::new(), tar::Builder::new(Vec::new()));
+        pack(other.path(), &mut honest).unwrap();
+        for entry in tar::Archive::new(honest.as_slice()).entries().unwrap() {
+            let entry = entry.unwrap();
+            let mut header = entry.header().clone();
+            if header.entry_type().is_dir() {
+                header.set_entry_type(EntryType::Symlink);
+                tar.append_link(&mut header, FILES, other.path()).unwrap();
+            } else {
+                tar.append(&header, entry).unwrap();
+            }
+        }
+        let staging = node.path().join("staging");
+        assert!(unpack(honest.as_slice(), &staging).is_ok());
+        assert!(unpack(tar.into_inner().unwrap().as_slice(), &staging).is_err());
+    }
+}

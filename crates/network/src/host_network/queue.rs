@@ -1,0 +1,103 @@
+//! Netfilter's packet queue. The kernel holds the SYN of each redirected connection until it gets a verdict.
+
+use std::io;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use tokio::net::UdpSocket;
+
+use super::netlink::{self, AF_INET, MESSAGE_MAX, NLM_F_ACK, attribute, find, request};
+
+/// The number of the queue.
+pub(super) const NUMBER: u16 = 25_455;
+/// The mark that sends a packet to the queue, and the mark of a refused one.
+pub(super) const QUEUED: u32 = 0x636f_0201;
+pub(super) const REFUSED: u32 = 0x636f_0202;
+
+// The numbers are those of Linux' `nfnetlink_queue.h`.
+const MESSAGE_VERDICT: u16 = 0x301;
+const MESSAGE_CONFIG: u16 = 0x302;
+const CONFIG_COMMAND: u16 = 1;
+const CONFIG_PARAMETERS: u16 = 2;
+const CONFIG_MASK: u16 = 4;
+const CONFIG_FLAGS: u16 = 5;
+const BIND: u8 = 1;
+const COPY_PACKET: u8 = 2;
+const FAIL_OPEN: u32 = 1;
+const PACKET_HEAD: u16 = 1;
+const VERDICT_HEAD: u16 = 2;
+const MARK: u16 = 3;
+const PAYLOAD: u16 = 10;
+/// The longest head of IPv4, and two ports.
+const COPIED_BYTES: u8 = 64;
+
+/// A SYN that the kernel holds.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Syn {
+    pub(super) id: u32,
+    pub(super) from: SocketAddr,
+    pub(super) to: SocketAddr,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Verdict {
+    Accept,
+    Refuse,
+    Drop,
+}
+
+/// The reader of the queue. Packets pass unchecked while the queue is full or has no reader.
+#[derive(Debug)]
+pub(super) struct Queue(UdpSocket);
+
+impl Queue {
+    pub(super) fn bind() -> io::Result<Self> {
+        let config = [
+            attribute(CONFIG_COMMAND, &[BIND, 0, 0, AF_INET]),
+            attribute(CONFIG_PARAMETERS, &[0, 0, 0, COPIED_BYTES, COPY_PACKET]),
+            attribute(CONFIG_MASK, &FAIL_OPEN.to_be_bytes()),
+            attribute(CONFIG_FLAGS, &FAIL_OPEN.to_be_bytes()),
+        ];
+        let socket = netlink::open()?;
+        netlink::ask(&socket, &request(MESSAGE_CONFIG, NLM_F_ACK, NUMBER, &config))?;
+        socket.set_nonblocking(true)?;
+        // Tokio's type reads and writes any socket of datagrams.
+        UdpSocket::from_std(socket.into()).map(Self)
+    }
+
+    pub(super) async fn next(&self) -> io::Result<Syn> {
+        let mut buffer = vec![0; MESSAGE_MAX];
+        loop {
+            let length = match self.0.recv(&mut buffer).await {
+                // Some packets have passed unchecked.
+                Err(error) if error.raw_os_error() == Some(nix::libc::ENOBUFS) => continue,
+                read => read?,
+            };
+            // A change of the table empties the queue, and a later verdict then gets an error.
+            let Ok(packet) = netlink::attributes(&buffer[..length]) else { continue };
+            let Some(id) = find(packet, PACKET_HEAD).and_then(<[u8]>::first_chunk) else { continue };
+            let id = u32::from_be_bytes(*id);
+            match find(packet, PAYLOAD).and_then(ends) {
+                Some((from, to)) => return Ok(Syn { id, from, to }),
+                None => self.decide(id, Verdict::Accept).await?,
+            }
+        }
+    }
+
+    pub(super) async fn decide(&self, id: u32, verdict: Verdict) -> io::Result<()> {
+        let head = [u32::from(verdict != Verdict::Drop), id].map(u32::to_be_bytes).concat();
+        let mark = if verdict == Verdict::Refuse { REFUSED } else { 0 };
+        let attributes = [attribute(VERDICT_HEAD, &head), attribute(MARK, &mark.to_be_bytes())];
+        self.0.send(&request(MESSAGE_VERDICT, 0, NUMBER, &attributes)).await.map(drop)
+    }
+}
+
+/// The source and the destination of a TCP segment in IPv4.
+fn ends(packet: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
+    let ports = usize::from(packet.first()? & 0xf) * 4;
+    let end = |address: usize, port: usize| {
+        let port = u16::from_be_bytes(*packet.get(port..)?.first_chunk()?);
+        Some(SocketAddr::from((*packet.get(address..)?.first_chunk::<4>()?, port)))
+    };
+    end(12, ports).zip(end(16, ports + 2))
+}

@@ -1,0 +1,84 @@
+//! Connections to containers that have the client's address as their source.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coracle_runtime::ByteStream;
+use tokio::net::TcpSocket;
+use tokio::time::{Instant, timeout};
+use tokio_util::compat::TokioAsyncReadCompatExt as _;
+
+use super::privileged::{Order, Privileged};
+use crate::traffic::guarded;
+
+/// These ports are above Linux' ephemeral range. A bound port of that range would be lost to all other programs for a minute.
+const PORTS: u16 = 4_536;
+/// A handshake on a bridge takes microseconds. Silence means that a firewall or the bridge keeps the answer from the translation.
+const HANDSHAKE_WAIT: Duration = Duration::from_millis(250);
+/// How long such a pair of a client and a container goes without a translation, and how many pairs the node remembers.
+const SILENT_FOR: Duration = Duration::from_mins(1);
+const SILENT_MAX: usize = 4_096;
+
+/// Source NAT for the connections of one node to its containers.
+#[derive(Debug)]
+pub struct SourceNat {
+    privileged: Arc<Privileged>,
+    gateway: Ipv4Addr,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The port that has been free longest comes first.
+    free: VecDeque<u16>,
+    silent: BTreeMap<(Ipv4Addr, SocketAddrV4), Instant>,
+}
+
+struct Port(u16, Arc<SourceNat>);
+
+impl Drop for Port {
+    fn drop(&mut self) {
+        self.1.state().free.push_back(self.0);
+    }
+}
+
+impl SourceNat {
+    /// `gateway` is the host's address on the node's bridge.
+    pub fn new(privileged: Arc<Privileged>, gateway: Ipv4Addr) -> Arc<Self> {
+        let state = State { free: (0..PORTS).map(|port| u16::MAX - port).collect(), silent: BTreeMap::new() };
+        Arc::new(Self { privileged, gateway, state: Mutex::new(state) })
+    }
+
+    /// Connects to a container, which sees `client` as its peer.
+    ///
+    /// # Errors
+    ///
+    /// `ConnectionRefused` is the container's answer. After any other error, a connection without a translation may succeed.
+    pub async fn connect(self: Arc<Self>, client: Ipv4Addr, to: SocketAddrV4) -> io::Result<ByteStream> {
+        if self.state().silent.get(&(client, to)).is_some_and(|since| since.elapsed() < SILENT_FOR) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let port = Port(self.state().free.pop_front().ok_or(io::ErrorKind::AddrInUse)?, Arc::clone(&self));
+        let (socket, own) = (TcpSocket::new_v4()?, SocketAddrV4::new(self.gateway, port.0));
+        socket.set_reuseaddr(true)?;
+        socket.set_nodelay(true)?;
+        socket.bind(own.into())?;
+        self.privileged.carry_out(Order::Translate { own, to, client }).await?;
+        let Ok(connected) = timeout(HANDSHAKE_WAIT, socket.connect(to.into())).await else {
+            let silent = &mut self.state().silent;
+            if silent.len() >= SILENT_MAX {
+                silent.clear();
+            }
+            silent.insert((client, to), Instant::now());
+            return Err(io::ErrorKind::TimedOut.into());
+        };
+        Ok(guarded(Box::pin(connected?.compat()), port))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

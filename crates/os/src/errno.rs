@@ -1,0 +1,26 @@
+//! Codes for [`std::io::Error::from_raw_os_error`]. On Windows, wasmtime turns each code into the nearest error of WASI.
+
+#[cfg(unix)]
+pub use libc::{EBUSY, EILSEQ, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM};
+#[cfg(windows)]
+pub use windows::*;
+
+#[cfg(windows)]
+mod windows {
+    use windows_sys::Win32::Foundation;
+
+    /// The name is in use.
+    pub const EBUSY: i32 = Foundation::ERROR_BUSY.cast_signed();
+    /// The name is no text.
+    pub const EILSEQ: i32 = Foundation::ERROR_INVALID_NAME.cast_signed();
+    /// The path has too many links.
+    pub const ELOOP: i32 = Foundation::ERROR_STOPPED_ON_SYMLINK.cast_signed();
+    /// The path is too long.
+    pub const ENAMETOOLONG: i32 = Foundation::ERROR_BUFFER_OVERFLOW.cast_signed();
+    /// The file is missing.
+    pub const ENOENT: i32 = Foundation::ERROR_FILE_NOT_FOUND.cast_signed();
+    /// The file is no folder.
+    pub const ENOTDIR: i32 = Foundation::ERROR_DIRECTORY.cast_signed();
+    /// The call is not permitted.
+    pub const EPERM: i32 = Foundation::ERROR_PRIVILEGE_NOT_HELD.cast_signed();
+}

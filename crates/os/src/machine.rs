@@ -1,0 +1,38 @@
+//! Facts about the machine: its names, its memory and its processor time.
+
+#[cfg(target_os = "linux")]
+mod linux;
+#[cfg(not(target_os = "linux"))]
+mod other;
+
+#[cfg(target_os = "linux")]
+pub use linux::{cpu_nanos, memory, names, process_ids, resident};
+#[cfg(not(target_os = "linux"))]
+pub use other::{cpu_nanos, memory, names, process_ids, resident};
+
+/// The names of a machine. Each is empty if the system does not report it.
+#[derive(Clone, Debug)]
+pub struct Names {
+    /// The host name.
+    pub host: String,
+    /// The version of the kernel.
+    pub kernel: String,
+    /// An id that stays for the machine's life.
+    pub machine_id: String,
+    /// An id that changes at each boot. Only Linux has one.
+    pub boot_id: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_machine_reports_its_name_its_memory_and_its_work() {
+        let (names, memory) = (names(), memory().unwrap());
+        assert!(!names.host.is_empty() && !names.kernel.is_empty(), "{names:?}");
+        assert!((1..memory.capacity).contains(&memory.available), "{memory:?}");
+        assert!((1..memory.capacity).contains(&resident().unwrap()));
+        assert!(cpu_nanos().unwrap() <= cpu_nanos().unwrap());
+    }
+}

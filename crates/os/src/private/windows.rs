@@ -1,0 +1,121 @@
+//! An access control list for this user and the system, which inherits nothing from the folder above.
+
+#![expect(unsafe_code, reason = "the standard library creates no file with a security descriptor")]
+
+use std::ffi::c_void;
+use std::fs::File;
+use std::io;
+use std::os::windows::io::{AsRawHandle as _, FromRawHandle as _, OwnedHandle};
+use std::path::Path;
+use std::ptr::null_mut;
+
+use windows_sys::Win32::Foundation::{GENERIC_WRITE, INVALID_HANDLE_VALUE, LocalFree};
+use windows_sys::Win32::Security::Authorization::{
+    ConvertSidToStringSidW, ConvertStringSecurityDescriptorToSecurityDescriptorW, SDDL_REVISION_1,
+};
+use windows_sys::Win32::Security::{
+    DACL_SECURITY_INFORMATION, GetTokenInformation, SECURITY_ATTRIBUTES, SetFileSecurityW, TOKEN_QUERY, TOKEN_USER,
+    TokenUser,
+};
+use windows_sys::Win32::Storage::FileSystem::{
+    CREATE_NEW, CreateDirectoryW, CreateFileW, FILE_FLAG_OPEN_REPARSE_POINT, FILE_SHARE_DELETE, FILE_SHARE_READ,
+    FILE_SHARE_WRITE,
+};
+use windows_sys::Win32::System::Threading::{GetCurrentProcess, OpenProcessToken};
+
+use crate::win32::{checked, wide};
+
+/// The flags by which the files and folders in a folder inherit its entries.
+const INHERITED: &str = "OICI";
+
+pub(super) fn create_new(path: &Path) -> io::Result<File> {
+    let (name, shared) = (long_name(path)?, FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE);
+    with_attributes("", |attributes| {
+        // SAFETY: the name ends with a zero, the attributes outlive the call, and a valid handle has no other owner.
+        unsafe {
+            match CreateFileW(
+                name.as_ptr(),
+                GENERIC_WRITE,
+                shared,
+                attributes,
+                CREATE_NEW,
+                FILE_FLAG_OPEN_REPARSE_POINT,
+                null_mut(),
+            ) {
+                INVALID_HANDLE_VALUE => Err(io::Error::last_os_error()),
+                handle => Ok(File::from_raw_handle(handle)),
+            }
+        }
+    })
+}
+
+pub(super) fn create_dir(path: &Path) -> io::Result<()> {
+    let name = long_name(path)?;
+    // SAFETY: the name ends with a zero, and the attributes outlive the call.
+    with_attributes(INHERITED, |attributes| checked(unsafe { CreateDirectoryW(name.as_ptr(), attributes) }))
+}
+
+pub(super) fn restrict_dir(path: &Path) -> io::Result<()> {
+    let name = wide(path.canonicalize()?);
+    with_attributes(INHERITED, |attributes| {
+        // SAFETY: the name ends with a zero, and the descriptor outlives the call.
+        checked(unsafe { SetFileSecurityW(name.as_ptr(), DACL_SECURITY_INFORMATION, attributes.lpSecurityDescriptor) })
+    })
+}
+
+/// The path of a new file, in the form that may exceed 260 characters.
+fn long_name(path: &Path) -> io::Result<Vec<u16>> {
+    let path = std::path::absolute(path)?;
+    let (folder, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::NotFound)?;
+    crate::names::check(name)?;
+    Ok(wide(folder.canonicalize()?.join(name)))
+}
+
+fn with_attributes<T>(flags: &str, call: impl FnOnce(&SECURITY_ATTRIBUTES) -> io::Result<T>) -> io::Result<T> {
+    let text = wide(format!("D:P(A;{flags};FA;;;{})(A;{flags};FA;;;SY)", user()?));
+    let mut descriptor = Allocated(null_mut());
+    // SAFETY: the text ends with a zero, one place takes the answer, and the other is optional.
+    checked(unsafe {
+        ConvertStringSecurityDescriptorToSecurityDescriptorW(
+            text.as_ptr(),
+            SDDL_REVISION_1,
+            &raw mut descriptor.0,
+            null_mut(),
+        )
+    })?;
+    call(&SECURITY_ATTRIBUTES {
+        nLength: size_of::<SECURITY_ATTRIBUTES>() as u32,
+        lpSecurityDescriptor: descriptor.0,
+        bInheritHandle: 0,
+    })
+}
+
+/// The security identifier of this process's user, as text.
+fn user() -> io::Result<String> {
+    let mut token = null_mut();
+    // SAFETY: the place takes a new handle, which has no other owner.
+    let token = unsafe {
+        checked(OpenProcessToken(GetCurrentProcess(), TOKEN_QUERY, &raw mut token))?;
+        OwnedHandle::from_raw_handle(token)
+    };
+    // The identifier follows the structure, and has at most 68 bytes.
+    let (mut buffer, mut length, mut text) = ([0_u64; 16], 0, Allocated(null_mut()));
+    let (size, answer) = (size_of_val(&buffer) as u32, buffer.as_mut_ptr());
+    // SAFETY: the buffer is aligned for the structure, and the first call fills it. The second returns a text that ends with a zero.
+    let letters: Vec<u16> = unsafe {
+        checked(GetTokenInformation(token.as_raw_handle(), TokenUser, answer.cast(), size, &raw mut length))?;
+        checked(ConvertSidToStringSidW((*answer.cast::<TOKEN_USER>()).User.Sid, (&raw mut text.0).cast()))?;
+        (0..usize::MAX).map(|index| *text.0.cast::<u16>().add(index)).take_while(|letter| *letter != 0).collect()
+    };
+    Ok(String::from_utf16_lossy(&letters))
+}
+
+/// Memory that Windows allocated for an answer, or null.
+struct Allocated(*mut c_void);
+
+impl Drop for Allocated {
+    fn drop(&mut self) {
+        // SAFETY: this value owns the memory, and the function ignores null.
+        unsafe { LocalFree(self.0) };
+    }
+}

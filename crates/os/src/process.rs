@@ -1,0 +1,99 @@
+//! Other processes, and this process's terminal.
+
+#![cfg_attr(windows, expect(unsafe_code, reason = "the standard library knows neither foreign processes nor consoles"))]
+
+use std::io;
+#[cfg(windows)]
+use std::os::windows::io::{AsRawHandle as _, FromRawHandle as _, OwnedHandle};
+use std::process::{Child, Command};
+
+#[cfg(windows)]
+use windows_sys::Win32::{
+    Foundation,
+    System::{Console, Threading},
+};
+
+#[cfg(windows)]
+use crate::win32;
+
+/// Whether a process of this machine runs, whichever user it has.
+#[cfg(unix)]
+pub fn is_running(pid: u32) -> bool {
+    let pid = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
+    pid.is_some_and(|pid| rustix::process::test_kill_process(pid) != Err(rustix::io::Errno::SRCH))
+}
+
+/// Whether a process of this machine runs, whichever user it has.
+#[cfg(windows)]
+pub fn is_running(pid: u32) -> bool {
+    // SAFETY: the calls take no memory, and a valid handle has no other owner.
+    unsafe {
+        let handle = Threading::OpenProcess(Threading::PROCESS_SYNCHRONIZE, 0, pid);
+        if handle.is_null() {
+            return io::Error::last_os_error().kind() == io::ErrorKind::PermissionDenied;
+        }
+        // An ended process stays for as long as some handle names it.
+        let process = OwnedHandle::from_raw_handle(handle);
+        Threading::WaitForSingleObject(process.as_raw_handle(), 0) == Foundation::WAIT_TIMEOUT
+    }
+}
+
+/// Starts a process that shall outlive this terminal. On Unix that process must then call [`leave_terminal`].
+pub fn spawn_detached(command: &mut Command) -> io::Result<Child> {
+    #[cfg(windows)]
+    {
+        use std::os::windows::process::CommandExt as _;
+
+        // A child inherits these beside its own streams, so a reader of this process's output would wait for the child's end.
+        for stream in [io::stdin().as_raw_handle(), io::stdout().as_raw_handle(), io::stderr().as_raw_handle()] {
+            // SAFETY: the call takes no memory, and only fails for a missing stream.
+            unsafe { Foundation::SetHandleInformation(stream, Foundation::HANDLE_FLAG_INHERIT, 0) };
+        }
+        let flags = Threading::DETACHED_PROCESS | Threading::CREATE_NEW_PROCESS_GROUP;
+        // An SSH session ends all processes of its job. Other jobs let no process leave.
+        if let Ok(child) = command.creation_flags(flags | Threading::CREATE_BREAKAWAY_FROM_JOB).spawn() {
+            return Ok(child);
+        }
+        command.creation_flags(flags);
+    }
+    command.spawn()
+}
+
+/// Leaves the terminal, so that its end does not end this process.
+pub fn leave_terminal() -> io::Result<()> {
+    #[cfg(unix)]
+    return Ok(rustix::process::setsid().map(drop)?);
+    #[cfg(windows)]
+    // SAFETY: the call takes nothing. The standard library ignores writes to a closed console.
+    match win32::checked(unsafe { Console::FreeConsole() }) {
+        // The process had no console.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+        left => left,
+    }
+}
+
+/// Lets the terminal interpret escape sequences, and returns whether it does. Windows' old console prints them by default.
+pub fn enable_escapes() -> bool {
+    #[cfg(unix)]
+    return true;
+    #[cfg(windows)]
+    // SAFETY: the first call has a place for its answer, and both fail for a handle that is no console.
+    unsafe {
+        let (output, mut mode) = (io::stdout().as_raw_handle(), 0);
+        Console::GetConsoleMode(output, &raw mut mode) != 0
+            && Console::SetConsoleMode(output, mode | Console::ENABLE_VIRTUAL_TERMINAL_PROCESSING) != 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_does_not_run_after_its_end() {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        let mut child = spawn_detached(command.arg("--list").stdout(std::process::Stdio::null())).unwrap();
+        child.wait().unwrap();
+        assert_eq!([std::process::id(), child.id(), 0].map(is_running), [true, false, false]);
+    }
+}

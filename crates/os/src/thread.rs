@@ -1,0 +1,68 @@
+//! The processor time and the priority of the calling thread.
+
+#![expect(unsafe_code, reason = "the standard library has neither")]
+
+#[cfg(windows)]
+use windows_sys::Win32::{Foundation::FILETIME, System::Threading};
+
+/// The most nanoseconds by which [`cpu_nanos`] lags. Windows counts in ticks of a 64th of a second.
+pub const CPU_LAG_NANOS: u64 = if cfg!(windows) { 15_625_000 } else { 0 };
+
+/// The processor time of this thread, in nanoseconds.
+#[cfg(unix)]
+pub fn cpu_nanos() -> u64 {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` is a valid place for the answer, and the clock exists on every Unix that wasmtime runs on.
+    let result = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    if result == 0 { time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64 } else { 0 }
+}
+
+/// The processor time of this thread, in nanoseconds.
+#[cfg(windows)]
+pub fn cpu_nanos() -> u64 {
+    let [mut created, mut ended, mut kernel, mut user] = [FILETIME::default(); 4];
+    // SAFETY: each answer has a valid place, and a thread may always ask about itself.
+    unsafe {
+        Threading::GetThreadTimes(
+            Threading::GetCurrentThread(),
+            &raw mut created,
+            &raw mut ended,
+            &raw mut kernel,
+            &raw mut user,
+        );
+    }
+    crate::win32::nanos(kernel) + crate::win32::nanos(user)
+}
+
+/// Adds to this thread's niceness. Where the kernel refuses, the thread keeps its priority.
+#[cfg(target_os = "linux")]
+pub fn lower_priority(niceness: i32) {
+    // On Linux, `None` means the calling thread. The kernel stops at its highest niceness.
+    if let Ok(inherited) = rustix::process::getpriority_process(None) {
+        let _ = rustix::process::setpriority_process(None, inherited + niceness);
+    }
+}
+
+/// Lowers this thread's priority by one class. Only Linux has steps that share a processor in proportion.
+#[cfg(not(target_os = "linux"))]
+pub fn lower_priority(_niceness: i32) {
+    // SAFETY: the calls take no memory.
+    unsafe {
+        #[cfg(windows)]
+        Threading::SetThreadPriority(Threading::GetCurrentThread(), Threading::THREAD_PRIORITY_BELOW_NORMAL);
+        #[cfg(target_os = "macos")]
+        libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_UTILITY, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_is_not_charged_while_it_waits_for_another() {
+        let before = cpu_nanos();
+        assert!(std::thread::spawn(|| (0..10_000_000).any(|_| cpu_nanos() > 100_000_000)).join().unwrap());
+        assert!(cpu_nanos() - before < 50_000_000);
+    }
+}

@@ -1,0 +1,120 @@
+//! Whether a node has the runtime and the architecture for a pod.
+//!
+//! A pod names its runtime only by a RuntimeClass or an annotation. Otherwise its images decide. The cluster knows the imported
+//! images, and the container images that some node has tried to pull.
+
+use std::collections::BTreeSet;
+
+use coracle_api::images::{CONTAINER_HANDLER, CONTAINER_IMAGES, ClusterImage, ContainerImages, ImageVersion, Pulled};
+use coracle_api::resources::RUNTIME_CLASSES;
+use coracle_api::{Fields, Object, ObjectKey};
+use coracle_runtime::canonical_image_name;
+use coracle_store::View;
+use serde_json::Value;
+
+/// The annotation of a pod that names a handler, as for crun.
+const HANDLER_ANNOTATION: &str = "run.oci.handler";
+/// The fields to read of a node.
+const NODE: Fields = Fields::Only(&[
+    ("metadata", Fields::Only(&[("annotations", Fields::Only(&[(CONTAINER_IMAGES, Fields::All)]))])),
+    ("status", Fields::Only(&[("runtimeHandlers", Fields::All)])),
+]);
+/// The fields to read of a pod.
+const POD: Fields = Fields::Only(&[
+    ("metadata", Fields::Only(&[("annotations", Fields::Only(&[(HANDLER_ANNOTATION, Fields::All)]))])),
+    ("spec", Fields::Only(&[("containers", IMAGE), ("initContainers", IMAGE), ("runtimeClassName", Fields::All)])),
+]);
+const IMAGE: Fields = Fields::Only(&[("image", Fields::All)]);
+
+/// What a node publishes about its runtimes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeRuntimes {
+    handlers: BTreeSet<String>,
+    architecture: String,
+    images: ContainerImages,
+}
+
+impl NodeRuntimes {
+    /// Reads a Node. `None`: it lists no handlers, as a fake node, and takes every pod.
+    pub fn of(node: &Object) -> Option<Self> {
+        let fields = node.fields(NODE);
+        let handlers = fields["status"]["runtimeHandlers"].as_array()?.iter();
+        let images = fields["metadata"]["annotations"][CONTAINER_IMAGES].as_str();
+        Some(Self {
+            handlers: handlers.filter_map(|handler| Some(handler["name"].as_str()?.to_owned())).collect(),
+            architecture: node.metadata().labels.get("kubernetes.io/arch").cloned().unwrap_or_default(),
+            images: images.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default(),
+        })
+    }
+
+    /// Whether the node has a usable Docker Engine.
+    pub fn runs_containers(&self) -> bool {
+        self.handlers.contains(CONTAINER_HANDLER)
+    }
+
+    /// Whether the node can run an imported image.
+    pub fn runs(&self, image: &ImageVersion) -> bool {
+        match &image.architecture {
+            Some(architecture) => self.runs_containers() && *architecture == self.architecture,
+            None => self.handlers.contains("wasm"),
+        }
+    }
+}
+
+/// What a pod needs of its node, as far as the cluster knows.
+#[derive(Debug, Default)]
+pub struct Needs {
+    handlers: BTreeSet<String>,
+    /// The architectures of its imported container images.
+    architectures: BTreeSet<String>,
+    /// The architectures for which a registry lacks one of its images.
+    excluded: BTreeSet<String>,
+    /// Whether one of its images may be a container image that no node has tried yet.
+    pub(crate) is_uncertain: bool,
+}
+
+impl Needs {
+    /// The needs of a stored pod in a cluster with these nodes.
+    pub fn of(view: &View, pod: &Object, nodes: &[&NodeRuntimes]) -> Self {
+        let (pod, mut needs) = (pod.fields(POD), Self::default());
+        let class = pod["spec"]["runtimeClassName"].as_str();
+        let class = class.and_then(|name| view.typed::<Value>(&ObjectKey::new(RUNTIME_CLASSES, "", name)));
+        let named = [&pod["metadata"]["annotations"][HANDLER_ANNOTATION]].into_iter();
+        let named = named.chain(class.as_ref().map(|class| &class["handler"]));
+        needs.handlers.extend(named.filter_map(Value::as_str).map(str::to_owned));
+        let is_named = !needs.handlers.is_empty();
+        // As in Kubernetes, the node reports a handler that nobody knows. A node with one of Coracle's own may still come.
+        let is_offered = |handler: &String| nodes.iter().any(|node| node.handlers.contains(handler));
+        needs
+            .handlers
+            .retain(|handler| [CONTAINER_HANDLER, "runc", "wasm"].contains(&handler.as_str()) || is_offered(handler));
+        let containers = ["initContainers", "containers"].into_iter().filter_map(|list| pod["spec"][list].as_array());
+        for name in containers.flatten().filter_map(|one| canonical_image_name(one["image"].as_str()?).ok()) {
+            let imported = view.object(&ClusterImage::key(&name)).and_then(|object| ClusterImage::of(object));
+            let mut is_container = false;
+            if let Some(image) = imported.filter(|image| !image.is_removed) {
+                is_container = image.version.architecture.is_some();
+                needs.architectures.extend(image.version.architecture);
+            } else {
+                for (node, pulled) in nodes.iter().filter_map(|node| Some((node, node.images.get(&name)?))) {
+                    is_container = true;
+                    needs.excluded.extend((*pulled == Pulled::OtherArchitecture).then(|| node.architecture.clone()));
+                }
+                needs.is_uncertain |= !is_container && !is_named;
+            }
+            // A name can have a variant for each runtime, and then the pod's own choice counts.
+            needs.handlers.extend((is_container && !is_named).then(|| CONTAINER_HANDLER.to_owned()));
+        }
+        needs
+    }
+
+    /// Why a node cannot run the pod, in the words of a scheduler's message; `None` when it can.
+    pub fn refusal(&self, node: &NodeRuntimes) -> Option<String> {
+        if let Some(handler) = self.handlers.difference(&node.handlers).next() {
+            return Some(format!("node(s) didn't have the runtime {handler}"));
+        }
+        let is_foreign = self.architectures.iter().any(|architecture| *architecture != node.architecture);
+        (is_foreign || self.excluded.contains(&node.architecture))
+            .then(|| "node(s) didn't match the architecture of the pod's image".to_owned())
+    }
+}

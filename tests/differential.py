@@ -1,0 +1,331 @@
+#!/usr/bin/env python3
+"""differential.py CORACLE [REQUESTS [SEED]]: sends the same random requests to Coracle and to a real API server, and compares the answers.
+
+It generates definitions, CEL rules, custom objects, and sequences of writes by two managers. It compares the codes and the stored objects.
+It needs root, and `etcd`, `kube-apiserver`, `kubectl` and `openssl` on the path. All servers run in a network namespace without a route out.
+It fails on each difference that KNOWN does not list, and prints the smallest example of its kind.
+"""
+
+import base64
+import collections
+import copy
+import http.client
+import json
+import os
+import random
+import re
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+
+# A pattern for the report of a difference, and the reason why the difference stays.
+KNOWN = {
+    r"^\w+: Kubernetes [45]\d\d, Coracle [45]": "both refuse, but they check types, unknown fields and conflicts in another order",
+    r"undeclared reference to '(distinct|reverse|slice|sort)'": "new rules may use these functions since Kubernetes 1.35",
+    r"Coracle: .*format int32 in": "Kubernetes 1.36 checks the range of int32, and 1.34 does not",
+    r"Coracle: .*must be of type k8s-short-name": "Coracle checks this format, as Kubernetes documents it",
+    r"Coracle 422.*Coracle: .*(must be of type (integer,)?string: \\\"|Unsupported value: -?\d)": "Coracle checks types and enums more strictly",
+    r"^definition.*int-or-string.*Kubernetes: .*default.*must be of type": "beside x-kubernetes-int-or-string, Coracle ignores `type` also for a default",
+    r"^apply.*preserve-unknown.*Coracle: .*field not declared": "below a node that preserves unknown fields, Kubernetes prunes where Coracle refuses",
+    r"^apply.*(fieldManager[^\n]*(\{\}|\[\]).*before:|before:.*Kubernetes: [^\n]*null)": "an apply that empties a map or a list leaves null in 1.34, but not in 1.36",
+    r'(other owners|Kubernetes 500).*"items": \{"x-kubernetes-preserve-unknown-fields": true\}, "x-kubernetes-list-type": "set"':
+        "Coracle manages a set with maps or lists of no type as one value; Kubernetes refuses its apply",
+    r"^definition: Kubernetes 201.*Duplicate value": "Coracle checks a default's sets and map lists with the definition",
+    r"^rule.*[qQ]uantity\([^\n]*(substring|charAt)": "Kubernetes reads a sign, a point or a suffix without digits as the quantity 0",
+    r'^apply.*\{"x-kubernetes-preserve-unknown-fields": true\}[^\n]*fieldManager[^\n]*": null':
+        "both drop an applied null in a field of no type, but Kubernetes validates the object before, and Coracle the one that clients read",
+    r'^apply: Kubernetes 200, Coracle 422.*Kubernetes: \{"content": \{\}.*Coracle: .*null': "Kubernetes removes a spec that an applied null empties; Coracle refuses",
+    r"Coracle: .*boundary value must be of type integer": "Coracle refuses each integer whose bound is a fraction; Kubernetes takes some, such as a map's values",
+    r'^definition: Kubernetes 201.*"type": "object", "format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
+}
+
+DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+X = "x-kubernetes-"
+NAMES = ["a", "b", "c", "name"]
+TEXTS = ["", "a", "b", "ab", "A-1", "é€", "5", "50%", "a b", "a,b"]
+FORMATS = {
+    "byte": ["YQ==", "YQ", "-_8="],
+    "cidr": ["10.0.0.0/8", "10.0.0.1/8", "010.0.0.0/8", "10.0.0.0/33", "fd00::/64"],
+    "date": ["2024-02-29", "2023-02-29", "2024-2-9"],
+    "date-time": ["2024-01-02T03:04:05Z", "2024-01-02t03:04:05z", "2024-01-02T03:04:05.5+01:00", "2024-01-02T03:04:60Z", "2024-01-02T03:04:05"],
+    "duration": ["1h30m", "1.5s", "3 days", "-1s", "0", "1w"],
+    "email": ["a@b.test", "A <a@b.test>", "a@b", "a..b@c.test"],
+    "hostname": ["a.test", "a.test.", "a_b.test", "-a", "a-b-c", "xn--a.test"],
+    "ipv4": ["10.0.0.1", "010.0.0.1", "10.0.0", "::ffff:10.0.0.1"],
+    "ipv6": ["::1", "fe80::1%eth0", "::ffff:10.0.0.1", "FD00:0::1"],
+    "k8s-short-name": ["a-b", "a.b", "1a"],
+    "mac": ["02:00:00:00:00:01", "02-00-00-00-00-01", "0200.0000.0001", "02:00:00"],
+    "uri": ["https://a.test:8/b?c=d", "/a", "a/b", "mailto:a", "https://a.test/%zz", "https://[::1]:x"],
+    "uuid": ["123e4567-e89b-12d3-a456-426614174000", "123E4567E89B12D3A456426614174000"],
+}
+PARSED = [text for texts in FORMATS.values() for text in texts] + ["1.5Gi", "100m", "1e3", "+1", ".5", "1.2.3", "v1.2", "1.0.0-rc.1", "true"]
+INTEGERS = [-1, 0, 1, 2, 3, 10, 2**31, 2**52]
+NUMBERS = [-0.5, 0, 0.3, 1, 1.5, 10]
+KEYWORDS = {
+    "string": {"minLength": [1, 2], "maxLength": [0, 2, 40], "pattern": ["^a", r"^\w*$", "b|5"], "format": list(FORMATS)},
+    "integer": {"minimum": [0, 2], "maximum": [2, 2.5, 10], "exclusiveMinimum": [True], "multipleOf": [2], "format": ["int32", "int64"]},
+    "number": {"minimum": [0, 0.3], "maximum": [1.5], "exclusiveMaximum": [True], "multipleOf": [0.1, 0.5], "format": ["float"]},
+    "boolean": {},
+    "array": {"minItems": [1], "maxItems": [2, 5]},
+    "object": {"minProperties": [1], "maxProperties": [2], X + "map-type": ["atomic", "granular"], X + "preserve-unknown-fields": [True]},
+}
+# Settings that are wrong in most places.
+MISPLACED = {
+    "type": ["", "null", "string", "array", "object"], "nullable": [True], "default": [1, "a", {}, [], {"z": 1}], "uniqueItems": [True],
+    "additionalProperties": [True, False, {}], "items": [{}, {"type": "string"}], "required": [["z"]], "pattern": ["(", "(?=a)"],
+    "properties": [{"metadata": {"type": "string"}}, {"kind": {"type": "integer"}}], "enum": [[], [1, "a"]], "multipleOf": [0, -1],
+    "anyOf": [[{"type": "string"}], [{"type": "integer"}, {"type": "string"}], [{"properties": {"z": {}}}], [{"default": 1}]],
+    "not": [{"nullable": True}, {"description": "d"}, {"items": {}}], "$ref": ["#/a"], "id": ["a"], "minLength": [-1],
+    X + "list-type": ["set", "map", "other"], X + "list-map-keys": [["a"], ["name", "name"]], X + "map-type": ["atomic", "other"],
+    X + "embedded-resource": [True], X + "int-or-string": [True], X + "preserve-unknown-fields": [True, False],
+    X + "validations": [[{"rule": "self == oldSelf"}], [{"rule": "true", "fieldPath": ".a"}], [{"rule": "true", "message": " "}],
+                        [{"rule": "true", "optionalOldSelf": True}], [{"rule": "true", "messageExpression": "self"}], [{"rule": "self.size() > 0"}]],
+}
+# A capital after `$` stands for an expression of that type. The first two forms of a type end the recursion.
+GRAMMAR = {
+    "B": "has(self.o); self.i > 1; $I < $I; $I == $I; $S == $S; $S < $S; $D <= $D; $I < $D; $L == $L; !$B; $B && $B; $B || $B; $I in $L;"
+    "$L.all(x, x < $I); $L.exists_one(x, x == $I); $L.all(i, x, i <= x); $L.isSorted(); sets.contains($L, $L); sets.intersects($L, $L);"
+    "$S.startsWith($S); $S.contains($S); $S.matches('^[a-z]+$'); isURL($S); isIP($S); isCIDR($S); isQuantity($S); isSemver($S); bool($S);"
+    "isSemver($S, true); ip.isCanonical($S); ip($S).isGlobalUnicast(); cidr($S).containsIP($S); quantity($S).isInteger();"
+    "duration($S) > duration('1s'); format.dns1123Label().validate($S).hasValue(); format.uri().validate($S).hasValue();"
+    "format.datetime().validate($S).hasValue(); format.qualifiedName().validate($S).hasValue(); $S == $I; dyn($I) == $D",
+    "I": "self.i; 2; $I + $I; $I - $I; $I * $I; $I / $I; $I % $I; -$I; size($S); size($L); int($D); int($S); $L[$I]; $L.sum(); $L.min();"
+    "$L.indexOf($I); $S.indexOf($S); $S.lastIndexOf($S); $S.indexOf($S, $I); $B ? $I : $I; self.?o.orValue($I); quantity($S).asInteger();"
+    "timestamp($S).getHours(); int(uint($I)); size(bytes($S)); size($S.split($S)); size($S.split($S, $I)); semver($S).minor()",
+    "D": "self.d; 0.5; $D + $D; $D * $D; $D / $D; double($I); double($S); quantity($S).asApproximateFloat()",
+    "S": "self.s; self.t; 'a'; ''; $S + $S; string($I); string($D); $S.lowerAscii(); $S.trim(); $S.charAt($I); $S.substring($I);"
+    "$S.substring($I, $I); $S.replace('a', 'bb'); $S.find('[0-9]+'); url($S).getHost(); url($S).getEscapedPath(); '%d'.format([$I])",
+    "L": "self.l; [1, 2]; [$I]; $L + $L; $L.map(x, x * 2); $L.filter(x, x > $I); $L.sort(); $L.distinct(); $L.reverse(); $L.slice($I, $I)",
+}
+pick = random.choice
+
+
+def chance(share):
+    return random.random() < share
+
+
+def schema(depth, kind=None):
+    if kind is None and chance(0.1):
+        return {X + pick(["int-or-string", "preserve-unknown-fields"]): True}
+    kind = kind or pick(["string", "string", "integer", "number", "boolean"] + ["array", "object"] * 2 * depth)
+    node = {"type": kind} | {word: pick(values) for word, values in KEYWORDS[kind].items() if chance(0.4 if word == "format" else 0.12)}
+    if kind == "array" and chance(0.4):
+        properties = {"name": {"type": "string"}, "a": schema(depth - 1), "b": {"type": "integer", "default": 1}}
+        node |= {"items": {"type": "object", "required": ["name"], "properties": properties}, X + "list-type": "map"}
+        node[X + "list-map-keys"] = pick([["name"], ["name", "b"]])
+    elif kind == "array":
+        node |= {"items": schema(depth - 1)} | pick([{}, {X + "list-type": "set"}, {X + "list-type": "atomic"}])
+    elif kind == "object" and chance(0.25):
+        node["additionalProperties"] = schema(depth - 1)
+    elif kind == "object":
+        node["properties"] = {name: schema(depth - 1) for name in random.sample(NAMES, random.randint(1, 3))}
+        required = [{"required": [name]} for name in node["properties"]]
+        if chance(0.3):
+            node |= pick([required[0], {"oneOf": required}, {"anyOf": required}, {"not": required[0]}])
+    rare = {"nullable": True, "default": value(node), "enum": [value(node), value(node)], X + "validations": [{"rule": "self == oldSelf"}]}
+    return node | {word: setting for word, setting in rare.items() if chance(0.12 if word in ["nullable", "default"] else 0.03)}
+
+
+def value(node):
+    """A value that mostly fits the schema."""
+    kind = node.get("type")
+    if kind is None or chance(0.05):
+        return pick([None, None, 1, 1.5, "a", True, [], {}, [None], {"a": None}, {"z": {"a": 1}}])
+    if "enum" in node and chance(0.8):
+        return pick(node["enum"])
+    if kind == "array":
+        return [value(node["items"]) for _ in range(random.randint(0, 3))]
+    if kind == "object":
+        fields = node.get("properties") or dict.fromkeys(NAMES[:2], node["additionalProperties"])
+        return {name: value(field) for name, field in fields.items() if chance(0.95 if name in node.get("required", []) else 0.6)}
+    if kind == "string":
+        return pick(FORMATS.get(node.get("format"), TEXTS) if chance(0.8) else TEXTS + PARSED)
+    return pick({"integer": INTEGERS, "number": NUMBERS, "boolean": [True, False]}[kind])
+
+
+def nodes(node):
+    yield node
+    for child in [*node.get("properties", {}).values(), node.get("items"), node.get("additionalProperties")]:
+        if child:
+            yield from nodes(child)
+
+
+def expression(kind, depth):
+    forms = GRAMMAR[kind].split(";")
+    form = pick(forms if depth > 0 else forms[:2]).strip()
+    return re.sub(r"\$([A-Z])", lambda found: f"({expression(found[1], depth - pick([1, 3]))})", form)
+
+
+def ruled():
+    text, integer = {"type": "string", "maxLength": 64}, {"type": "integer"}
+    fields = {"i": integer, "o": integer, "d": {"type": "number"}, "s": text, "t": text, "l": {"type": "array", "maxItems": 4, "items": integer}}
+    return {"type": "object", "properties": fields, X + "validations": [{"rule": expression("B", 3)}]}
+
+
+class Server:
+    def __init__(self, port, token, certificate=None):
+        context = ssl._create_unverified_context(certfile=certificate)
+        self.connection = http.client.HTTPSConnection("127.0.0.1", port, context=context, timeout=60)
+        self.headers = {"Authorization": f"Bearer {token}"} if token else {}
+
+    def send(self, method, path, body=None, kind="json"):
+        try:
+            self.connection.request(method, path, body and json.dumps(body).encode(), self.headers | {"Content-Type": f"application/{kind}"})
+            answer = self.connection.getresponse()
+            return answer.status, json.load(answer)
+        except OSError:
+            self.connection.close()
+            raise
+
+
+def until(what, holds):
+    for _ in range(600):
+        try:
+            if holds():
+                return
+        except OSError:
+            pass
+        time.sleep(0.2)
+    sys.exit(f"this never happened: {what}")
+
+
+def plain(fields):
+    """Managed fields with one spelling for each key. Go escapes some characters."""
+    spelled = lambda key: key[:2] + json.dumps(json.loads(key[2:]), sort_keys=True) if key[0] in "kv" else key
+    return {spelled(key): plain(below) for key, below in fields.items()}
+
+
+def stored(answer):
+    metadata = answer.get("metadata", {})
+    owners = {f"{entry['manager']} {entry['operation']}": plain(entry.get("fieldsV1")) for entry in metadata.get("managedFields", [])}
+    return {"content": {name: answer[name] for name in ["spec"] if name in answer}, "generation": metadata.get("generation"), "owners": owners}
+
+
+class Comparison:
+    def __init__(self, servers):
+        self.servers, self.codes, self.counts, self.examples = servers, collections.Counter(), collections.Counter(), {}
+
+    def send(self, what, context, method, path, body, kind="json", last=(None, None)):
+        """Returns the code and both answers, or (None, None) after a difference. An update takes its resourceVersion from `last`."""
+        bodies = [body | {"metadata": old["metadata"]} if old and method == "PUT" else body for old in last]
+        (code, real), (our_code, ours) = (server.send(method, path, body, kind) for server, body in zip(self.servers, bodies))
+        self.codes[code] += 1
+        told = [answer.get("message") or stored(answer) for answer in (real, ours)]
+        if code != our_code:
+            message = re.sub(r'"[^"]*"|\S*[.\[/]\S*|\d+', "_", str(told[code < 300]).split(" is invalid: ")[-1].lstrip("[").split(", spec")[0])
+            title = f"{what}: Kubernetes {code}, Coracle {our_code}: {message[-60:]!r}"
+        elif code < 300 and what != "definition" and told[0] != told[1]:
+            title = f"{what}: other {next(part for part in told[0] if told[0][part] != told[1][part])}"
+        else:
+            return code, (real, ours)
+        lines = {"input": context, "before": last[0] and stored(last[0]), "Kubernetes": told[0], "Coracle": told[1]}
+        shown = {name: line for name, line in lines.items() if line and (what != "definition" or name == "input" or isinstance(line, str))}
+        report = "\n  ".join([title] + [f"{name}: {json.dumps(line, ensure_ascii=False)}" for name, line in shown.items()])
+        reason = next((reason for pattern, reason in KNOWN.items() if re.search(pattern, report, re.S)), None)
+        self.counts[reason or title] += 1
+        if not reason:
+            self.examples[title] = min(self.examples.get(title, report), report, key=len)
+        return None, None
+
+    def define(self, spec, query=""):
+        """Returns the new group, if both servers accept the definition."""
+        group = f"g{self.codes.total()}.example.test"
+        version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}}
+        body = {"group": group, "scope": "Cluster", "names": {"plural": "things", "kind": "Thing"}, "versions": [version]}
+        code, _ = self.send("definition", spec, "POST", DEFINITIONS + query, {"metadata": {"name": f"things.{group}"}, "spec": body})
+        return group if code == 201 else None
+
+    def things(self, group):
+        path = f"/apis/{group}/v1/things"
+        until(f"{group} is served", lambda: all(server.send("GET", path)[0] == 200 for server in self.servers))
+        return path, {"apiVersion": f"{group}/v1", "kind": "Thing", "metadata": {"name": "x"}}
+
+    def delete(self, path):
+        for server in self.servers:
+            server.send("DELETE", path)
+
+    def writes(self, group, spec):
+        path, head = self.things(group)
+        for _ in range(12):
+            last = (None, None)
+            for _ in range(10):
+                verb = pick(["apply", "apply", "update", "merge"] if last[0] else ["apply", "create"])
+                kinds = {"create": "POST json", "update": "PUT json", "merge": "PATCH merge-patch+json", "apply": "PATCH apply-patch+yaml"}
+                (method, kind), body = kinds[verb].split(), head | {"spec": value(spec)}
+                query = f"?fieldManager={pick('mn')}" + pick(["", "&force=true" if verb == "apply" else "&fieldValidation=Strict"])
+                target = path + ("" if verb == "create" else "/x") + query
+                code, answers = self.send(verb, [spec, query, body["spec"]], method, target, body, kind, last)
+                if code is None:
+                    break
+                last = answers if code < 300 else last
+            self.delete(f"{path}/x")
+
+    def evaluations(self, group, rules):
+        path, head = self.things(group)
+        for name, rule in rules.items():
+            for _ in range(12):
+                fields = {"i": pick(INTEGERS), "d": pick(NUMBERS), "s": pick(TEXTS + PARSED), "t": pick(TEXTS)} | pick([{}, {"o": 0}])
+                fields["l"] = random.choices(INTEGERS, k=random.randint(0, 4))
+                self.send("rule", [rule[X + "validations"], fields], "POST", path + "?dryRun=All&fieldManager=m", head | {"spec": {name: fields}})
+
+    def round(self):
+        rules = {f"r{number}": rule for number in range(100) if self.define(rule := ruled(), "?dryRun=All")}
+        groups = {self.define(spec := schema(pick([1, 2, 3]), "object")): spec for _ in range(40)}
+        groups[self.define({"type": "object", "properties": rules})] = None
+        groups.pop(None, None)
+        # Kubernetes delays each create in a definition's first five seconds, so these requests come in between.
+        for _ in range(600):
+            spec, word = copy.deepcopy(schema(pick([0, 1, 2]))), pick(list(MISPLACED))
+            pick(list(nodes(spec)))[word] = pick(MISPLACED[word])
+            self.define(spec, "?dryRun=All")
+        for group, spec in groups.items():
+            self.writes(group, spec) if spec else self.evaluations(group, rules)
+        for group in groups:
+            self.delete(f"{DEFINITIONS}/things.{group}")
+
+
+def start(coracle, processes):
+    def run(program, arguments):
+        log = open(os.path.basename(program) + ".log", "w")
+        processes.append(subprocess.Popen([program, *arguments.split()], stdout=log, stderr=log, env=os.environ | {"HOME": os.getcwd()}))
+
+    prepare = "ip link set lo up && echo secret,admin,admin,system:masters >tokens && openssl req -x509 -nodes -subj /CN=x -keyout key -out crt"
+    subprocess.run(prepare, shell=True, check=True, capture_output=True)
+    run("etcd", "--unsafe-no-fsync")
+    run("kube-apiserver", """--etcd-servers http://127.0.0.1:2379 --advertise-address 192.0.2.1 --token-auth-file tokens --tls-cert-file crt
+        --tls-private-key-file key --service-account-issuer https://x --service-account-key-file crt --service-account-signing-key-file key""")
+    run(coracle, "up --memory --nodes 0 --docker off --host-network off --listen 127.0.0.1:7443 --kubeconfig kubeconfig")
+    until("Coracle has started", lambda: os.path.getsize("kubeconfig"))
+    user = json.loads(subprocess.check_output("kubectl --kubeconfig kubeconfig config view --raw -o json".split()))["users"][0]["user"]
+    with open("client", "wb") as client:
+        has_certificate = client.write(b"".join(base64.b64decode(user.get(f"client-{part}-data", "")) for part in ["certificate", "key"]))
+    servers = [Server(6443, "secret"), Server(7443, user.get("token"), "client" if has_certificate else None)]
+    until("both servers answer", lambda: all(server.send("GET", "/api/v1/namespaces/default")[0] == 200 for server in servers))
+    return servers
+
+
+def main(coracle, requests=100_000, seed=None):
+    if "CORACLE_IN_NAMESPACE" not in os.environ:
+        os.execvpe("unshare", ["unshare", "--net", sys.executable, *sys.argv], os.environ | {"CORACLE_IN_NAMESPACE": "1"})
+    coracle, processes, seed = os.path.abspath(coracle), [], int(seed or time.time())
+    print(f"seed {seed}", flush=True)
+    random.seed(seed)
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        try:
+            comparison = Comparison(start(coracle, processes))
+            while comparison.codes.total() < int(requests):
+                comparison.round()
+        finally:
+            for process in processes:
+                process.kill()
+                process.wait()
+    for title, count in sorted(comparison.counts.items()):
+        print(f"{count} times {comparison.examples.get(title, f'known: {title}')}")
+    print(f"{comparison.codes.total()} requests; Kubernetes' codes: {dict(comparison.codes)}; {len(comparison.examples)} new kinds of differences")
+    return bool(comparison.examples)
+
+
+sys.exit(main(*sys.argv[1:]) if 2 <= len(sys.argv) <= 4 else __doc__)

@@ -1,0 +1,198 @@
+//! Imported and built images on several machines, and pods that only some of the machines can run.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, Docker, Engine, Guest, Options, Registry, eventually, machines, unique};
+use crate::tests;
+
+tests! {
+    an_imported_image_survives_its_machine_and_reaches_one_that_joins_later: [Members(4)],
+    a_damaged_copy_is_refused_and_why_names_the_node_that_has_it: [Members(3)],
+    a_built_image_reaches_the_other_engine_and_a_backup: [Docker, OwnDocker, Members(3)],
+    a_worker_runs_a_built_image_and_cannot_replace_it: [Docker, OwnDocker, Members(2)],
+    replicas_of_a_container_image_leave_the_node_without_docker: [Docker, Registry, Members(2)],
+}
+
+/// No registry answers for this name.
+const IMAGE: &str = "localhost:1/own:1";
+const NAMES: [&[&str]; 3] = [&["--name", "a"], &["--name", "b"], &["--name", "c"]];
+
+fn path(pod: &str) -> String {
+    format!("/api/v1/namespaces/default/pods/{pod}")
+}
+
+/// Creates a pod that runs once, with these further fields.
+fn start(cluster: &Cluster, name: &str, image: &str, mut spec: Value) {
+    spec["restartPolicy"] = "Never".into();
+    spec["containers"] = json!([{"name": "main", "image": image}]);
+    cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+}
+
+#[track_caller]
+fn exit_code(cluster: &Cluster, pod: &str) -> i64 {
+    let code = |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_i64();
+    code(&cluster.wait("the pod has ended", &path(pod), |pod| code(pod).is_some())).unwrap()
+}
+
+/// Runs an image on a node, and returns its exit code.
+#[track_caller]
+fn run_on(cluster: &Cluster, node: &str, image: &str) -> i64 {
+    let name = format!("once-{}", unique());
+    start(cluster, &name, image, json!({"nodeName": node}));
+    exit_code(cluster, &name)
+}
+
+/// The nodes that have an image.
+fn holders(cluster: &Cluster, image: &str) -> Value {
+    let list = cluster.get("/coracle/v1/images");
+    let found = list["images"].as_array().unwrap().iter().find(|found| found["name"] == image);
+    found.map(|found| found["nodes"].clone()).unwrap_or_default()
+}
+
+#[track_caller]
+fn until_held(cluster: &Cluster, image: &str, nodes: &Value) {
+    eventually("these nodes have the image", || {
+        Some(holders(cluster, image)).filter(|found| found != nodes).map_or(Ok(()), Err)
+    });
+}
+
+#[track_caller]
+fn until_ready(cluster: &Cluster, nodes: usize) {
+    cluster
+        .wait("the nodes are ready", "/api/v1/nodes", |list| list.to_string().matches("KubeletReady").count() == nodes);
+}
+
+fn programs(cluster: &Cluster) -> Vec<std::path::PathBuf> {
+    fs::read_dir(cluster.data_dir().join("wasm/images/blobs")).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+fn an_imported_image_survives_its_machine_and_reaches_one_that_joins_later() {
+    let [mut a, b, c] = machines::three(NAMES);
+    until_ready(&a, 3);
+    a.import(IMAGE, &Guest::new().exit(7).wat());
+    assert_eq!(holders(&a, IMAGE), json!(["a", "b"]), "the import waits for the second copy");
+    a.kill();
+    let token = eventually("the others have a leader", || {
+        let made = b.coracle(&["token", "create"]);
+        if made.code == Some(0) { Ok(made.stdout) } else { Err(made.stderr) }
+    });
+    let d = b.joined(token.trim(), &["--name", "d"]);
+    assert_eq!(run_on(&b, "d", IMAGE), 7);
+
+    c.import(IMAGE, &Guest::new().exit(8).wat());
+    assert_eq!(run_on(&b, "d", IMAGE), 8, "a new import replaces the copies");
+    d.coracle(&["image", "rm", IMAGE]).ok();
+    a.start(&[]);
+    for member in [&a, &b, &c, &d] {
+        eventually("each copy is gone, also on the machine that was away", || {
+            Some(programs(member)).filter(|left| !left.is_empty()).map_or(Ok(()), Err)
+        });
+    }
+    until_held(&a, IMAGE, &Value::Null);
+}
+
+fn a_damaged_copy_is_refused_and_why_names_the_node_that_has_it() {
+    let [a, b, _c] = machines::three(NAMES);
+    until_ready(&a, 3);
+    a.import(IMAGE, &Guest::new().exit(7).wat());
+    for file in [&a, &b].into_iter().flat_map(programs) {
+        fs::write(file, b"\0asm\x01\0\0\0").unwrap();
+    }
+    start(&a, "waits", IMAGE, json!({"nodeName": "c"}));
+    a.wait("the pull fails", &path("waits"), |pod| pod.to_string().contains("does not have the digest"));
+    let why = a.coracle(&["why", "pod/waits"]).stdout;
+    assert!(why.contains("on another node, which cannot send it") && why.contains("node \"b\""), "{why}");
+    assert!(!why.contains("registry"), "{why}");
+    b.import(IMAGE, &Guest::new().exit(9).wat());
+    assert_eq!(exit_code(&a, "waits"), 9);
+}
+
+fn a_built_image_reaches_the_other_engine_and_a_backup() {
+    let engines = [Engine::new(None), Engine::new(None)];
+    let [one, two] = engines.each_ref().map(|engine| Docker::at(&engine.host()));
+    let with = |docker: &Docker| ["--name", &docker.node, "--docker", docker.socket()].map(str::to_owned);
+    let (first, second) = (with(&one), with(&two));
+    let (first, second) = (first.each_ref().map(String::as_str), second.each_ref().map(String::as_str));
+    let [a, mut b, mut c] = machines::three([&first, &second, &["--name", "plain"]]);
+    until_ready(&a, 3);
+    one.image("myapp", "exit 7");
+    one.image("private", "exit 1");
+    assert_eq!(run_on(&a, &two.node, "myapp"), 7);
+    assert!(
+        two.run(&["image", "inspect", "private"]).code != Some(0),
+        "an image that no pod names stays on its machine"
+    );
+    one.image("next", "exit 8");
+    one.run(&["tag", "next", "myapp"]).ok();
+    assert_eq!(run_on(&a, &two.node, "myapp"), 8, "a new build replaces the copy");
+
+    start(&a, "nowhere", "myapp", json!({"nodeSelector": {"kubernetes.io/hostname": "plain"}}));
+    a.wait("the scheduler says why", &path("nowhere"), |pod| {
+        pod.to_string().contains("1 node(s) didn't have the runtime docker")
+    });
+    a.delete("pods");
+
+    a.coracle(&["snapshot", "save", "a.backup"]).ok();
+    a.coracle(&["image", "rm", "myapp"]).ok();
+    eventually("the copy is gone", || {
+        two.run(&["image", "inspect", "myapp"]).code.filter(|code| *code != 0).ok_or("it is there")
+    });
+    one.run(&["image", "inspect", "myapp"]).ok();
+
+    let mut restored = Cluster::elsewhere();
+    a.coracle(&["snapshot", "restore", "a.backup", "--data-dir", restored.data_dir().to_str().unwrap()]).ok();
+    b.signal("INT");
+    c.kill();
+    restored.start(&[&second[..], &["--listen", &format!("{}:0", restored.ip())]].concat());
+    assert_eq!(run_on(&restored, &two.node, "myapp"), 8);
+}
+
+fn a_worker_runs_a_built_image_and_cannot_replace_it() {
+    let engines = [Engine::new(None), Engine::new(None)];
+    let [one, two] = engines.each_ref().map(|engine| Docker::at(&engine.host()));
+    let a =
+        Cluster::with(&Options { arguments: &["--name", &one.node, "--docker", one.socket()], ..Options::default() });
+    let _worker = a.joined(&machines::token(&a), &["--name", &two.node, "--docker", two.socket(), "--worker"]);
+    until_ready(&a, 2);
+    one.image("myapp", "exit 7");
+    assert_eq!(run_on(&a, &two.node, "myapp"), 7);
+    let copy = format!("/coracle/v1/images/contents?node={}&name=docker.io/library/myapp:latest", two.node);
+    assert!(a.read(&copy).status().contains("only full members send container images"));
+    two.image("forged", "exit 8");
+    two.run(&["tag", "forged", "myapp"]).ok();
+    assert_eq!([&two.node, &one.node].map(|node| run_on(&a, node, "myapp")), [7, 7]);
+    assert_eq!((run_on(&a, &two.node, "forged"), holders(&a, "forged")), (8, Value::Null));
+    a.delete("pods");
+    a.coracle(&["image", "rm", "myapp"]).ok();
+    eventually("the copy is gone", || {
+        two.run(&["image", "inspect", "myapp"]).code.filter(|code| *code != 0).ok_or("it is there")
+    });
+}
+
+fn replicas_of_a_container_image_leave_the_node_without_docker() {
+    let (docker, registry) = (Docker::new(), Registry::open());
+    let image = format!("{}/sleeps:1", registry.host);
+    registry.push_container(&docker, "sleeps:1", crate::harness::IMAGE);
+    let plain = Cluster::with(&Options { arguments: &["--name", "plain"], ..Options::default() });
+    let labels = json!({"app": "sleeps"});
+    let pod = json!({"terminationGracePeriodSeconds": 0, "containers": [{"name": "main", "image": image}]});
+    let spec = json!({"replicas": 2, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+    plain.apply(
+        &json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "sleeps"}, "spec": spec})
+            .to_string(),
+    );
+    plain
+        .wait("the only node finds a container image", "/api/v1/nodes/plain", |node| node.to_string().contains(&image));
+
+    let mut other = plain.joined(&machines::token(&plain), &["--name", &docker.node, "--docker", docker.socket()]);
+    let deployment = "/apis/apps/v1/namespaces/default/deployments/sleeps";
+    plain.wait("both replicas run", deployment, |found| found["status"]["readyReplicas"] == 2);
+    for name in ["bare-1", "bare-2", "bare-3", "bare-4"] {
+        start(&plain, name, IMAGE, json!({}));
+        let pod = plain.wait("the pod has a node", &path(name), |pod| pod["spec"]["nodeName"].is_string());
+        assert_eq!(pod["spec"]["nodeName"], docker.node, "nothing would replace it, and its image is unknown");
+    }
+    other.signal("INT");
+}
