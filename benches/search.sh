@@ -54,14 +54,18 @@ start() {
   stop
 }
 
-echo "seconds of: a start (wall, processor), 100 runs (wall, processor); then runs in the time of a start (wall, processor)"
-TIMEFORMAT='%R %U %S'
+# search [FLAG]: prints the wall and processor seconds of one run.
+search() {
+  local TIMEFORMAT='%R %U %S' times
+  times=$({ time "$SEARCH" --correct "$@" >"$WORK/summary"; } 2>&1)
+  awk -v runs="$(sed -n 's/.*no bug in \([0-9]*\) runs.*/\1/p' "$WORK/summary")" '{ print $1 / runs, ($2 + $3) / runs }' <<<"$times"
+}
+
+echo "wall and processor seconds of: a start, a run on all processors, a run on one thread"
 for _ in 1 2 3 4 5; do
-  start >"$WORK/start"
-  { time "$SEARCH" --correct >"$WORK/summary"; } 2>"$WORK/search"
-  runs=$(sed -n 's/.*no bug in \([0-9]*\) runs.*/\1/p' "$WORK/summary")
-  paste "$WORK/start" "$WORK/search" | awk -v runs="$runs" '{
-    wall = $3 / runs; processor = ($4 + $5) / runs
-    printf "%6.2f %6.2f   %6.2f %6.2f   %5.0f %5.0f\n", $1, $2, 100 * wall, 100 * processor, $1 / wall, $2 / processor }'
+  { start && search && search --one-thread; } >"$WORK/round"
+  paste -s "$WORK/round" | tee -a "$WORK/rounds"
 done
 cat "$WORK/summary"
+median() { awk "{ print $1 }" "$WORK/rounds" | sort -g | sed -n 3p; }
+echo "runs in the time of a start: all processors $(median '$1 / $3'), one thread $(median '$1 / $5'), by processor time $(median '$2 / $6')"

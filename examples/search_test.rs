@@ -32,9 +32,10 @@ fn search(bug: Option<Bug>) -> Search {
 
 fn main() -> Result<(), coracle::SearchFailure> {
     let began = Instant::now();
-    let summary = search(None).run()?;
+    let has = |flag| std::env::args().any(|argument| argument == flag);
+    let summary = search(None).threads(has("--one-thread").into()).run()?;
     println!("The correct operator, in {:.3} s: {summary}", began.elapsed().as_secs_f32());
-    if std::env::args().any(|argument| argument == "--correct") {
+    if has("--correct") {
         return Ok(());
     }
     for bug in [
@@ -69,8 +70,14 @@ mod tests {
 
     #[test]
     fn the_correct_operator_survives_every_fault_and_some_pairs() {
-        let summary = search(None).pairs(10).run().unwrap();
+        let summary = search(None).pairs(10).threads(0).run().unwrap();
         assert!(summary.runs > summary.writes + 2 * summary.events && summary.void == 0, "{summary}");
+    }
+
+    #[test]
+    fn several_threads_give_the_report_of_one() {
+        let report = |threads| search(Some(Bug::TakesKeyForService)).threads(threads).run().unwrap_err().to_string();
+        assert_eq!(report(16), report(1));
     }
 
     #[test]

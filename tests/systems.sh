@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# systems.sh wine|qemu SCENARIO PROGRAM [ARGUMENT...]: runs a build for Windows or for AArch64 on this Linux.
+# systems.sh wine|qemu|linux SCENARIO PROGRAM [ARGUMENT...]: runs a build for Windows, for AArch64 or for x86-64 on this Linux.
 #
 #   run      any program with its arguments
 #   tour     the README's tour, the machine's facts, volumes, a kill, a backup and the deletion
@@ -48,6 +48,7 @@ case $EMULATOR in
   wine) start_wine; RUN=(wine) PLATFORM=windows/amd64 DRIVE=Z: DATA=$WINEPREFIX/drive_c/users/$(id -un)/AppData/Local/coracle ;;
   # qemu keeps memory for each address that was ever mapped, so `-R` bounds them. With `-L` it would redirect the path `/`.
   qemu) RUN=(qemu-aarch64 -R 256G -cpu cortex-a72 "$LIB/ld-linux-aarch64.so.1" --library-path "$LIB") PLATFORM=linux/arm64 DRIVE= DATA=$WORK/.local/share/coracle ;;
+  linux) RUN=() PLATFORM=linux/amd64 DRIVE= DATA=$WORK/.local/share/coracle ;;
 esac
 
 coracle() { "${RUN[@]}" "$PROGRAM" "$@"; }

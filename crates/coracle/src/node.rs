@@ -12,6 +12,7 @@ use coracle_node::fake::Script;
 use coracle_node::{Input, NodeAgent};
 use coracle_runtime::{ImageError, Runtime, RuntimeCommand, RuntimeEvent};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
 
 use crate::api_server::ApiServer;
 use crate::image_copies::ImageNodes;
@@ -117,6 +118,8 @@ pub(crate) struct Joining {
 struct RealNode {
     runtime: Arc<dyn Runtime>,
     keeper: Option<Keeper>,
+    /// The write of the latest checkpoint.
+    saving: Option<JoinHandle<()>>,
 }
 
 /// The loop.
@@ -159,7 +162,16 @@ impl NodeLoop {
     /// Runs until the member stops.
     pub(crate) async fn run(mut self) {
         self.work().await;
-        for RealNode { runtime, .. } in self.effects.real.values() {
+        let now = self.effects.api.replica.now();
+        for (name, RealNode { runtime, keeper, saving }) in std::mem::take(&mut self.effects.real) {
+            if let Some(saving) = saving {
+                let _ = saving.await;
+            }
+            // A pod of the last second would otherwise lack its token, and could not start without a majority.
+            if let Some((keeper, checkpoint)) = keeper.zip(self.set.final_checkpoint(now, &name)) {
+                // The keeper logs a failure.
+                let _ = keeper.save(checkpoint).await;
+            }
             runtime.shutdown().await;
         }
         // The pods of these nodes become unreachable.
@@ -225,7 +237,7 @@ impl NodeLoop {
     fn join(&mut self, Joining { agent, runtime, keeper }: Joining) {
         let name: Arc<str> = agent.config().name.as_str().into();
         self.effects.api.nodes.add(&name, Arc::clone(&runtime));
-        self.effects.real.insert(Arc::clone(&name), RealNode { runtime, keeper });
+        self.effects.real.insert(Arc::clone(&name), RealNode { runtime, keeper, saving: None });
         self.step(NodeSetInput::Join(Box::new(agent)));
         self.unlisted.push(name);
         self.list();
@@ -268,7 +280,7 @@ impl Effects {
         }));
     }
 
-    fn carry_out(&self, node: Arc<str>, output: NodeSetOutput) {
+    fn carry_out(&mut self, node: Arc<str>, output: NodeSetOutput) {
         let api = &self.api;
         match output {
             NodeSetOutput::Request(id, request) => {
@@ -280,11 +292,15 @@ impl Effects {
             }
             NodeSetOutput::Runtime(command) => self.command(node, command),
             NodeSetOutput::Checkpoint(checkpoint) => {
-                let (keeper, news) = (self.real.get(&node).and_then(|real| real.keeper.clone()), self.news.clone());
-                tokio::spawn(async move {
+                let real = self.real.get_mut(&node);
+                let (keeper, news) = (real.as_ref().and_then(|real| real.keeper.clone()), self.news.clone());
+                let saving = tokio::spawn(async move {
                     let result = if let Some(keeper) = keeper { keeper.save(checkpoint).await } else { Ok(()) };
                     let _ = news.send(News::agent(node, Input::CheckpointSaved(result)));
                 });
+                if let Some(real) = real {
+                    real.saving = Some(saving);
+                }
             }
             NodeSetOutput::Heartbeat(heartbeat) => {
                 if let Some(heartbeat) = heartbeat {

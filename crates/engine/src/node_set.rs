@@ -209,6 +209,11 @@ impl NodeSet {
         self.out.drain(..)
     }
 
+    /// [`NodeAgent::final_checkpoint`] of a node.
+    pub fn final_checkpoint(&self, now: Now, node: &str) -> Option<Checkpoint> {
+        self.nodes.get(node)?.agent.final_checkpoint(now)
+    }
+
     /// Ends the set, and returns each node with the addresses of its pods.
     pub fn into_routes(self) -> impl Iterator<Item = (Arc<str>, BTreeSet<IpAddr>)> {
         self.nodes.into_iter().map(|(name, node)| (name, node.addresses))

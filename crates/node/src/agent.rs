@@ -127,6 +127,12 @@ impl NodeAgent {
         [self.pods.next_wakeup(), self.node.next_wakeup(), checkpoint, heartbeat, images].into_iter().flatten().min()
     }
 
+    /// The checkpoint for an orderly stop, if the last one is out of date. The driver saves it after any earlier one, and steps no more.
+    pub fn final_checkpoint(&self, now: Now) -> Option<Checkpoint> {
+        (self.pods.has_begun() && self.checkpoint_due.is_some())
+            .then(|| self.pods.checkpoint(now, &self.shared.objects))
+    }
+
     fn begin(&mut self, now: Now, out: &mut Vec<Output>) {
         self.next_heartbeat = now.mono;
         self.pods.begin(now.mono);

@@ -23,7 +23,7 @@ use crate::{Cluster, ClusterBuilder, ClusterClock, Error, ErrorKind, Fault};
 const SHORT_QUIET: Duration = Duration::from_secs(10);
 
 pub(super) type StepResult = Result<(), Box<dyn std::error::Error>>;
-type Action = Box<dyn for<'a> Fn(&'a Cluster) -> LocalBoxFuture<'a, StepResult>>;
+type Action = Box<dyn for<'a> Fn(&'a Cluster) -> LocalBoxFuture<'a, StepResult> + Send + Sync>;
 
 pub(super) struct Step {
     pub(super) name: String,
@@ -34,7 +34,7 @@ pub(super) struct Invariant {
     pub(super) name: String,
     /// Whether it holds after every change, and not only after each step.
     pub(super) is_continuous: bool,
-    pub(super) holds: Box<dyn Fn(&Objects<'_>) -> bool>,
+    pub(super) holds: Box<dyn Fn(&Objects<'_>) -> bool + Send + Sync>,
 }
 
 /// What all runs of a search share.

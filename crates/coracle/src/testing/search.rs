@@ -1,7 +1,9 @@
 //! The search for a controller's bugs: a scenario, and the order of its runs.
 
 use std::fmt;
-use std::rc::Rc;
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -17,6 +19,8 @@ use crate::{Cluster, ClusterBuilder, Error, Fault, IntoManifest, Manifest};
 
 /// Longer than the five minutes after which many controllers repeat a failed reconcile.
 const QUIET_PERIOD: Duration = Duration::from_mins(6);
+/// Each thread holds a whole cluster.
+const THREADS_MAX: usize = 64;
 
 /// Runs a controller through a scenario without faults, and then once for each [`Fault`] at each of its writes and watch events.
 /// After each step, every run must reach the state of the run without faults. `docs/guides/testing.md` is the guide.
@@ -48,7 +52,8 @@ const QUIET_PERIOD: Duration = Duration::from_mins(6);
 pub struct Search {
     scenario: Scenario,
     pairs: usize,
-    filter: Box<dyn Fn(&Fault) -> bool>,
+    threads: usize,
+    filter: Box<dyn Fn(&Fault) -> bool + Send + Sync>,
     replay: Option<String>,
     /// The first manifest that could not be read.
     invalid: Option<Error>,
@@ -134,19 +139,23 @@ impl Search {
             quiet_period: QUIET_PERIOD,
             comparison: Comparison::default(),
         };
-        let search = Self { scenario, pairs: 0, filter: Box::new(|_| true), replay: None, invalid: None };
+        let search = Self { scenario, pairs: 0, threads: 1, filter: Box::new(|_| true), replay: None, invalid: None };
         search.step("the controller's start", async |_| Ok(()))
     }
 
     /// Adds a step that does anything with the cluster. After each step the search waits until the cluster is quiet.
     ///
     /// A step should not wait for the controller or check its work, because a fault may hold the controller up. Use an invariant instead.
-    pub fn step(mut self, name: impl Into<String>, action: impl AsyncFn(&Cluster) -> StepResult + 'static) -> Self {
-        let action = Rc::new(action);
+    pub fn step(
+        mut self,
+        name: impl Into<String>,
+        action: impl AsyncFn(&Cluster) -> StepResult + Send + Sync + 'static,
+    ) -> Self {
+        let action = Arc::new(action);
         self.scenario.steps.push(Step {
             name: name.into(),
             action: Box::new(move |cluster| {
-                let action = Rc::clone(&action);
+                let action = Arc::clone(&action);
                 async move { action(cluster).await }.boxed_local()
             }),
         });
@@ -185,12 +194,16 @@ impl Search {
     /// # let search = coracle::Search::new(coracle::Cluster::builder(), |_| std::future::pending::<()>());
     /// let search = search.invariant("there is at most one key", |objects| objects.list::<Secret>().len() <= 1);
     /// ```
-    pub fn invariant(self, name: impl Into<String>, holds: impl Fn(&Objects<'_>) -> bool + 'static) -> Self {
+    pub fn invariant(
+        self,
+        name: impl Into<String>,
+        holds: impl Fn(&Objects<'_>) -> bool + Send + Sync + 'static,
+    ) -> Self {
         self.check(Invariant { name: name.into(), is_continuous: false, holds: Box::new(holds) })
     }
 
     /// Adds a condition that must hold at every moment, also during a fault.
-    pub fn always(self, name: impl Into<String>, holds: impl Fn(&Objects<'_>) -> bool + 'static) -> Self {
+    pub fn always(self, name: impl Into<String>, holds: impl Fn(&Objects<'_>) -> bool + Send + Sync + 'static) -> Self {
         self.check(Invariant { name: name.into(), is_continuous: true, holds: Box::new(holds) })
     }
 
@@ -219,8 +232,16 @@ impl Search {
         self
     }
 
+    /// Makes this many runs at a time, at most 64; 0 means one for each processor. The report is the same for any number.
+    ///
+    /// The default is 1, because runs disturb each other if they share state, such as a static or the fake of another system.
+    pub fn threads(mut self, count: usize) -> Self {
+        self.threads = if count > 0 { count } else { std::thread::available_parallelism().map_or(1, usize::from) };
+        self
+    }
+
     /// Tries only the faults that `keeps` accepts, for example to look past a known bug.
-    pub fn filter(mut self, keeps: impl Fn(&Fault) -> bool + 'static) -> Self {
+    pub fn filter(mut self, keeps: impl Fn(&Fault) -> bool + Send + Sync + 'static) -> Self {
         self.filter = Box::new(keeps);
         self
     }
@@ -262,7 +283,7 @@ impl Search {
 
         let count =
             |is: fn(&Subject) -> bool| plans::exchanges(&usual.journal).filter(|(_, one)| is(&one.subject)).count();
-        let mut summary = SearchSummary {
+        let summary = SearchSummary {
             writes: count(Subject::is_write),
             events: count(Subject::is_event),
             ..SearchSummary::default()
@@ -287,12 +308,43 @@ impl Search {
         let mut singles = plans::singles(&usual.journal, &other.journal, usual.step);
         singles.retain(&self.filter);
         // All single faults come first, so no part of a failing pair fails alone.
-        for plan in singles.iter().map(|fault| vec![fault.clone()]).chain(plans::pairs(&singles, self.pairs, seed)) {
-            let run = self.attempt(seed, &plan, Some((&expected, Some(&usual))))?;
-            summary.runs += 1;
-            summary.void += usize::from(run.happened.is_empty() || matches!(run.verdict, Verdict::Void));
-        }
-        Ok(summary)
+        let pairs = plans::pairs(&singles, self.pairs, seed);
+        let plans = singles.iter().map(|fault| vec![fault.clone()]).chain(pairs);
+        let [runs, void] = self.attempt_all(seed, plans, (&expected, Some(&usual)))?;
+        Ok(SearchSummary { runs, void, ..summary })
+    }
+
+    /// Counts the runs and the void ones. Threads take plans in order and finish each, so a failure is always the earliest one.
+    fn attempt_all(
+        &self,
+        seed: u64,
+        plans: impl Iterator<Item = Vec<Fault>> + Send,
+        earlier: (&Run, Option<&Run>),
+    ) -> Result<[usize; 2], SearchFailure> {
+        let (plans, runs, void) = (Mutex::new(Some(plans.enumerate())), AtomicUsize::new(0), AtomicUsize::new(0));
+        let plans = || plans.lock().expect("nothing panics while it holds the lock");
+        let work = || loop {
+            let (index, plan) = plans().as_mut()?.next()?;
+            match self.attempt(seed, &plan, Some(earlier)) {
+                Ok(run) => {
+                    let is_void = run.happened.is_empty() || matches!(run.verdict, Verdict::Void);
+                    runs.fetch_add(1, Ordering::Relaxed);
+                    void.fetch_add(is_void.into(), Ordering::Relaxed);
+                }
+                Err(failure) => {
+                    *plans() = None;
+                    return Some((index, failure));
+                }
+            }
+        };
+        let first = std::thread::scope(|scope| {
+            let others: Vec<_> = (1..self.threads.min(THREADS_MAX)).map(|_| scope.spawn(work)).collect();
+            let own = work();
+            let others =
+                others.into_iter().filter_map(|other| other.join().unwrap_or_else(|panic| resume_unwind(panic)));
+            others.chain(own).min_by_key(|(index, _)| *index)
+        });
+        first.map_or(Ok([runs, void].map(AtomicUsize::into_inner)), |(_, failure)| Err(failure))
     }
 
     /// One run. `earlier` has the run with the expected states, and the one whose writes a report compares.
