@@ -338,7 +338,10 @@ impl Search {
             }
         };
         let first = std::thread::scope(|scope| {
-            let others: Vec<_> = (1..self.threads.min(THREADS_MAX)).map(|_| scope.spawn(work)).collect();
+            // A report takes its test's name from the thread. If the system refuses a thread, the others do its work.
+            let name = std::thread::current().name().unwrap_or("main").to_owned();
+            let spawn = |_| std::thread::Builder::new().name(name.clone()).spawn_scoped(scope, work).ok();
+            let others: Vec<_> = (1..self.threads.min(THREADS_MAX)).filter_map(spawn).collect();
             let own = work();
             let others =
                 others.into_iter().filter_map(|other| other.join().unwrap_or_else(|panic| resume_unwind(panic)));
