@@ -3,11 +3,12 @@
 use expect_test::{Expect, expect};
 use serde_json::json;
 
-use crate::harness::{Embedded, Http, Token, User, panics_of_clusters};
+use crate::harness::{Cluster, Embedded, Http, Token, User, panics_of_clusters};
 use crate::tests;
 
 tests! {
     bad_input_is_refused_in_kubernetes_words: [Kubectl],
+    the_routes_of_administrators_and_the_commands_say_what_is_wrong: [],
 }
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -229,4 +230,46 @@ fn kubectl_shows_it_in_one_line(cluster: &User) {
         The Pod "x" is invalid: spec.containers[0].imagePullPolicy: Unsupported value: "Sometimes": supported values: "Always", "IfNotPresent", "Never"
     "#]],
     );
+}
+
+fn the_routes_of_administrators_and_the_commands_say_what_is_wrong() {
+    let cluster = Cluster::up();
+    let tokens = cluster.get("/coracle/v1/tokens");
+    for (method, path, body, code, why) in [
+        ("POST", "tokens", json!({"ttlSeconds": 0}), 400, "must be valid for 1 to"),
+        ("POST", "tokens", json!({"ttlSeconds": "60"}), 400, "must be valid for 1 to"),
+        ("POST", "tokens", json!({"ttlSeconds": -1}), 400, "must be valid for 1 to"),
+        ("POST", "tokens", json!({"ttl": 60}), 400, r#"no field "ttl""#),
+        ("POST", "tokens", json!({"uses": 0}), 400, "at least one use"),
+        ("POST", "tokens", json!({"worker": "yes"}), 400, "true or false"),
+        ("DELETE", "tokens?id=abcdef", json!({}), 404, "there is no join token"),
+        ("POST", "users", json!({"user": "system:ada"}), 400, "does not begin with"),
+        ("POST", "users", json!({"user": "ada", "days": 0}), 400, "is valid for 1 to"),
+        ("POST", "users", json!({"user": "ada", "days": "1"}), 400, "is valid for 1 to"),
+        ("POST", "users", json!({"user": "ada", "day": 1}), 400, r#"no field "day""#),
+        ("POST", "users/revoke", json!({}), 400, "must have a name"),
+        ("POST", "snapshot", json!({"password": "secret"}), 400, r#"no field "password""#),
+        ("POST", "snapshot", json!({"passphrase": 1234}), 400, "must be a text"),
+        ("POST", "snapshot", json!({"stateOnly": "yes"}), 400, "true or false"),
+        ("PUT", "settings", json!({"colour": 1}), 400, "there is no setting"),
+        ("PUT", "shutdown", json!({}), 405, "does not allow this method"),
+        ("POST", "nothing", json!({}), 404, "could not find"),
+    ] {
+        let answer = cluster.http().json(method, &format!("/coracle/v1/{path}"), &body);
+        assert!(answer.code == code && answer.status().contains(why), "{method} {path} {body}: {answer:?}");
+    }
+    assert_eq!(cluster.get("/coracle/v1/tokens"), tokens);
+
+    cluster.write("kept", "a passphrase for this test");
+    cluster.write("empty", "");
+    for (command, why) in [
+        ("credentials --ttl 1s", "--ttl is 10m to 24h"),
+        ("snapshot save kept --passphrase-file kept", "already exists"),
+        ("snapshot save new --passphrase-file empty", "has no passphrase"),
+        ("run coracle.dev/examples/web:v1 --name Web", "cannot name a Service"),
+    ] {
+        let said = cluster.coracle(&command.split(' ').collect::<Vec<_>>()).fails();
+        assert!(said.contains(why), "{command}: {said}");
+    }
+    assert_eq!(std::fs::read(cluster.path("kept")).unwrap(), b"a passphrase for this test");
 }

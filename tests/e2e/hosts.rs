@@ -483,6 +483,10 @@ fn a_machine_joins_at_a_forwarded_port_and_remembers_it() {
 fn a_machine_that_starts_alone_runs_its_pods_until_it_hears_of_their_deletion() {
     let mut machines = Machines::up();
     let [_, _, pod] = machines.deploy();
+    eventually("the pod is an endpoint", || {
+        let ran = machines.hosts.exec(2, &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"]);
+        if ran.stdout.contains(&pod) { Ok(()) } else { Err(ran) }
+    });
     // A member writes the commit index with the next entry.
     for name in ["first", "second"] {
         machines.write_through(2, name);

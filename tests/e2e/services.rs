@@ -10,6 +10,8 @@ use crate::tests;
 
 tests! {
     the_service_of_the_api_server_has_the_same_endpoint_in_both_kinds: [],
+    the_health_check_node_port_fails_without_a_local_pod: [],
+    a_port_forward_over_channels_carries_one_port_and_names_the_failure_of_another: [],
     services_are_reached_by_load_balancers_dns_and_ingresses_as_policies_allow: [Kubectl, Program("curl")],
 }
 
@@ -306,4 +308,32 @@ fn the_service_of_the_api_server_has_the_same_endpoint_in_both_kinds() {
     let (address, port) = (&slice["endpoints"][0]["addresses"][0], &slice["ports"][0]["port"]);
     assert!(address.is_string() && port.is_number(), "{slice}");
     assert_eq!((&old["subsets"][0]["addresses"][0]["ip"], &old["subsets"][0]["ports"][0]["port"]), (address, port));
+}
+
+fn the_health_check_node_port_fails_without_a_local_pod() {
+    let cluster = Embedded::up();
+    cluster.apply(&application(BALANCED, ASKING));
+    cluster.patch("service/web", serde_json::json!({"spec": {"externalTrafficPolicy": "Local"}}));
+    let address = format!("{}:{}", cluster.ip(), cluster.field("service/web", "/spec/healthCheckNodePort"));
+    assert!(eventually("it is healthy", || http_get(&address, "/healthz")).contains(r#""localEndpoints":1"#));
+    cluster.scale("deployment/web", 0);
+    eventually("it is unhealthy", || match http_get(&address, "/healthz") {
+        Err(answer) if answer.starts_with("HTTP/1.1 503") => Ok(()),
+        other => Err(other),
+    });
+}
+
+/// kube-rs and Python's client use this protocol, and kubectl does not.
+fn a_port_forward_over_channels_carries_one_port_and_names_the_failure_of_another() {
+    let cluster = Embedded::up();
+    cluster.apply(&application(BALANCED, ASKING));
+    cluster.until_ready("pod/asker");
+    let path = "/api/v1/namespaces/default/pods/asker/portforward?ports=3000,9";
+    let said = cluster.http().websocket(
+        path,
+        "v4.channel.k8s.io",
+        b"\0GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n",
+    );
+    // A message begins with its channel.
+    assert!(said.contains("\0HTTP/1.1 200") && said.contains("\x03error forwarding port 9 to pod"), "{said:?}");
 }

@@ -121,7 +121,42 @@ fn status(frame: &[u8]) -> Option<u8> {
 
 #[cfg(test)]
 mod tests {
+    use coracle_runtime::{ByteStream, Connecting};
+    use tokio_util::compat::TokioAsyncReadCompatExt as _;
+
     use super::*;
+
+    /// The port chooses the answer.
+    fn server(_: Option<&str>, port: u16) -> Connecting {
+        let (client, server) = tokio::io::duplex(1024);
+        let answer = hyper::service::service_fn(move |_| async move {
+            let (code, serving, trailer) = match port {
+                1 => (200, 1, 0),
+                2 => (200, 2, 0),
+                3 => (200, 1, 12),
+                4 => (200, 1, 5),
+                5 => (404, 1, 0),
+                _ => std::future::pending().await,
+            };
+            let mut trailers = HeaderMap::new();
+            trailers.insert("grpc-status", trailer.into());
+            let body = Full::new(Bytes::from(vec![0, 0, 0, 0, 2, 8, serving]));
+            http::Response::builder().status(code).body(body.with_trailers(async { Some(Ok(trailers)) }))
+        });
+        let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+        tokio::spawn(builder.serve_connection(TokioIo::new(server), answer));
+        Box::pin(std::future::ready(Ok(Box::pin(client.compat()) as ByteStream)))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_server_that_says_serving_passes_and_each_other_has_its_reason() {
+        let ask = |port| probe(&server, [10, 42, 0, 2].into(), port, "", Duration::from_secs(1));
+        assert_eq!(ask(1).await, ProbeResult::Success);
+        for (port, why) in (2..).zip(["NOT_SERVING", "does not implement", "code = 5", "HTTP status 404", "timeout"]) {
+            let result = ask(port).await;
+            assert!(matches!(&result, ProbeResult::Failure(said) if said.contains(why)), "{why}: {result:?}");
+        }
+    }
 
     #[test]
     fn a_question_names_its_service_in_a_frame() {

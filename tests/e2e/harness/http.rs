@@ -8,6 +8,7 @@ use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// A client of the cluster that a kubeconfig names.
 pub(crate) struct Http {
@@ -130,6 +131,22 @@ impl Http {
     #[track_caller]
     pub(crate) fn json(&self, method: &str, path: &str, body: &Value) -> Answer {
         self.send(method, path, "application/json", body.to_string().into_bytes()).expect("the server answers")
+    }
+
+    /// Sends one message of under 126 bytes over a WebSocket, and returns the server's frames until it closes.
+    pub(crate) fn websocket(&self, path: &str, protocol: &str, message: &[u8]) -> String {
+        let request = http::Request::get(path).header("connection", "Upgrade").header("upgrade", "websocket");
+        let request = request.header("sec-websocket-version", 13).header("sec-websocket-protocol", protocol);
+        let request = request.header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==").body(Body::empty()).unwrap();
+        self.runtime.block_on(async {
+            let upgraded = hyper::upgrade::on(self.client.send(request).await.unwrap()).await.unwrap();
+            let (mut stream, mut frames) = (hyper_util::rt::TokioIo::new(upgraded), Vec::new());
+            // A binary frame with a mask of zeros (RFC 6455, section 5.2).
+            stream.write_all(&[&[0x82, 0x80 | message.len() as u8, 0, 0, 0, 0], message].concat()).await.unwrap();
+            let end = tokio::time::timeout(std::time::Duration::from_mins(1), stream.read_to_end(&mut frames));
+            let _without_close_notify = end.await.expect("the server closes the connection");
+            String::from_utf8_lossy(&frames).into_owned()
+        })
     }
 
     /// A GET of a path.

@@ -13,6 +13,7 @@ mod extras;
 mod harness;
 mod hostile;
 mod ingress_hosts;
+mod invalid;
 mod jobs;
 mod kinds;
 mod masking;

@@ -127,3 +127,12 @@ fn an_ended_container_may_run_again_only_where_a_rule_restarts_it() {
         assert_eq!(report(json!({"running": {}})), answer);
     }
 }
+
+#[test]
+fn a_gated_pod_may_only_narrow_its_node_selector() {
+    let mut server = Server::new();
+    server.ok(Method::Post, PODS, pod(json!({"schedulingGates": [{"name": "wait"}]}), json!({})));
+    let selecting = |zone| json!({"spec": {"nodeSelector": {"zone": zone}}});
+    assert_eq!(patch(&mut server, "", selecting("a")).status, 200);
+    assert_refused(&patch(&mut server, "", selecting("b")), 422, "only additions to spec.nodeSelector");
+}

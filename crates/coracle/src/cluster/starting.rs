@@ -101,10 +101,15 @@ async fn a_member_that_has_not_heard_a_leader_since_its_start_answers_nothing_fr
 async fn an_orderly_stop_keeps_the_token_that_a_new_pod_needs_to_start_alone() {
     let folder = tempfile::tempdir().unwrap();
     let builder = Cluster::builder().name("own").data_dir(folder.path());
-    let cluster = builder.function("idle", |_| std::future::pending::<()>()).start().await.unwrap();
+    let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
+    let idle = move |_| {
+        started.send(()).unwrap();
+        std::future::pending::<()>()
+    };
+    let cluster = builder.function("idle", idle).start().await.unwrap();
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: new}, spec: {containers: [{name: main, image: idle}]}}";
     cluster.apply(pod).await.unwrap();
-    cluster.wait_for("pod/new", "phase=Running", Duration::from_mins(1)).await.unwrap();
+    tokio::time::timeout(Duration::from_mins(1), starts.recv()).await.unwrap();
     let directory = cluster.process.directory.clone().unwrap();
     cluster.shutdown().await;
     let pods = crate::node::Keeper::open(directory, "own").1.unwrap_or_default().pods;

@@ -138,7 +138,7 @@ pub(super) async fn serve(
         ("/coracle/v1/tokens", &Method::POST) => {
             check_is_master(&user, "a joining machine gets the cluster's keys")?;
             let body = body.read(server, USER_BYTES_MAX).await?;
-            let asked = serde_json::from_slice(&body).map_err(|error| Status::bad_request(error.to_string()))?;
+            let asked = object_with(&body, &["ttlSeconds", "uses", "worker"], &["description"])?;
             Ok(json_response(&server.join_token(credential, &asked).await?))
         }
         ("/coracle/v1/tokens", &Method::GET) => Ok(json_response(&join::list(&server.api))),
@@ -413,9 +413,27 @@ fn check_is_master(client: &UserInfo, because: &str) -> Result<(), Status> {
     Err(Status::failure(403, Some(Reason::Forbidden), message))
 }
 
+/// A JSON object with only these fields. An ignored mistake could prolong a credential, or leave a backup without its passphrase.
+fn object_with(body: &[u8], others: &[&str], texts: &[&str]) -> Result<Value, Status> {
+    let object: serde_json::Map<_, _> =
+        serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?;
+    for (name, value) in object.iter().filter(|(name, _)| !others.contains(&name.as_str())) {
+        if !texts.contains(&name.as_str()) {
+            return Err(Status::bad_request(format!(
+                "there is no field {name:?}, only {}",
+                [others, texts].concat().join(", ")
+            )));
+        }
+        if !matches!(value, Value::Null | Value::String(_)) {
+            return Err(Status::bad_request(format!("`{name}` must be a text")));
+        }
+    }
+    Ok(object.into())
+}
+
 /// A certificate for a user: `user`, `group`, `days` and the certificate `request` that the user's key signed.
 fn sign_user(server: &HttpServer, client: &UserInfo, body: &[u8]) -> Result<Value, Status> {
-    let asked: Value = serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?;
+    let asked = object_with(body, &["days"], &["user", "group", "request"])?;
     if asked["group"].as_str().is_some_and(|group| group.starts_with("system:")) {
         check_is_master(client, "a group that begins with \"system:\" is reserved for the cluster")?;
     }
@@ -424,7 +442,7 @@ fn sign_user(server: &HttpServer, client: &UserInfo, body: &[u8]) -> Result<Valu
         let why = format!("a user's name has 1 to {NAME_MAX} bytes and does not begin with \"system:\"");
         return Err(Status::bad_request(why));
     }
-    let days = asked["days"].as_i64().unwrap_or(DAYS_DEFAULT);
+    let days = if asked["days"].is_null() { DAYS_DEFAULT } else { asked["days"].as_i64().unwrap_or(0) };
     if !(1..=DAYS_MAX).contains(&days) {
         return Err(Status::bad_request(format!("a certificate is valid for 1 to {DAYS_MAX} days")));
     }
@@ -461,8 +479,11 @@ async fn snapshot(server: &Arc<HttpServer>, user: &UserInfo, body: &[u8]) -> Res
     check_is_master(user, "a backup has the keys of the cluster")?;
     let asked: Value = match body {
         [] => Value::Null,
-        body => serde_json::from_slice(body).map_err(|error| Status::bad_request(error.to_string()))?,
+        body => object_with(body, &["stateOnly"], &["passphrase"])?,
     };
+    if !matches!(asked["stateOnly"], Value::Null | Value::Bool(_)) {
+        return Err(Status::bad_request("`stateOnly` must be true or false"));
+    }
     let pieces = server.save(asked["passphrase"].as_str().map(str::to_owned), asked["stateOnly"] != true).await?;
     tracing::info!(user = user.name, "a backup is saved");
     let mut response = Response::new(Body::from_stream(pieces));

@@ -72,7 +72,10 @@ pub(crate) fn ca_hash(certificate: &str) -> Option<String> {
 
 /// Makes a token: `ttlSeconds`, and where they are bounded `uses`; `worker` admits only workers; `description` is for people.
 pub(crate) async fn create(api: &ApiServer, maker: MemberId, asked: &Value) -> Result<Value, Status> {
-    let life = asked["ttlSeconds"].as_u64().map_or(Duration::from_hours(24), Duration::from_secs);
+    let life = match &asked["ttlSeconds"] {
+        Value::Null => Duration::from_hours(24),
+        seconds => Duration::from_secs(seconds.as_u64().unwrap_or(0)),
+    };
     if life.is_zero() || life > LIFE_MAX {
         return Err(Status::bad_request(format!("a token must be valid for 1 to {} seconds", LIFE_MAX.as_secs())));
     }

@@ -151,3 +151,38 @@ async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
         coracle::recover(folder.path(), None).unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_node_with_a_damaged_checkpoint_learns_its_pods_from_the_api_server() {
+    let (folder, (started, mut starts)) = (tempfile::tempdir().unwrap(), tokio::sync::mpsc::unbounded_channel());
+    let builder = Cluster::builder().name("own").data_dir(folder.path()).function("idle", move |_| {
+        started.send(()).unwrap();
+        std::future::pending::<()>()
+    });
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {containers: [{name: c, image: idle}]}}";
+    for _ in 0..2 {
+        let cluster = builder.clone().start().await.unwrap();
+        cluster.apply(pod).await.unwrap();
+        tokio::time::timeout(std::time::Duration::from_mins(1), starts.recv()).await.unwrap();
+        cluster.shutdown().await;
+        fs::write(folder.path().join("nodes/own/checkpoint"), "damaged").unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_directory_of_another_cluster_cannot_join_and_keeps_its_objects() {
+    let (own, other) = (used(1).await, tempfile::tempdir().unwrap());
+    let machine = |folder: &Path| without_nodes().data_dir(folder).listen(([127, 0, 0, 1], 0).into());
+    let other = machine(other.path()).start().await.unwrap();
+    let token = other.join_token(std::time::Duration::from_mins(10)).await.unwrap();
+    // Only the second round finds a member's file, because the directory has not listened before.
+    for _ in 0..2 {
+        let error = machine(own.path()).join(other.address().unwrap().to_string(), &token).start().await.unwrap_err();
+        assert!(error.to_string().contains("holds a member of another cluster"), "{error}");
+        let cluster = machine(own.path()).start().await.unwrap();
+        let request = Request::new(Method::Get, "/api/v1/namespaces/default/configmaps/a", UserInfo::default());
+        assert_eq!(cluster.request(request).await.status, 200);
+        cluster.shutdown().await;
+    }
+    other.shutdown().await;
+}

@@ -30,6 +30,7 @@ mod outgoing;
 mod readme;
 #[cfg(feature = "client")]
 mod search;
+mod snapshots;
 mod support;
 #[cfg(all(feature = "wasm", target_os = "linux"))]
 mod threads;

@@ -181,3 +181,11 @@ fn a_search_that_could_prove_nothing_is_refused() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     assert!(runtime.block_on(async { refusal(search(ownerless_key)) }).contains("#[test]"));
 }
+
+#[test]
+fn a_panic_in_a_step_or_an_invariant_is_a_report() {
+    let failure = search(ownerless_key).step("look", async |_| panic!("no")).run().unwrap_err();
+    assert_eq!(failure.problems(), ["the step panics: no"]);
+    let failure = search(ownerless_key).invariant("look", |_| panic!("no")).run().unwrap_err();
+    assert_eq!(failure.problems(), [r#"the invariant "look" panics: no"#]);
+}

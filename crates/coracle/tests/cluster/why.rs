@@ -6,6 +6,8 @@ use coracle::why::{Explanation, Overview, Role, Verdict};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, Script};
 use serde::de::DeserializeOwned;
 
+use crate::support::waiting::at_last;
+
 /// Prints an error and exits with 1.
 const REFUSED: &[u8] = br#"(module
     (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
@@ -421,4 +423,88 @@ async fn neither_a_probe_nor_a_full_node_is_blamed_in_the_first_seconds() {
     cluster.apply(workload("Deployment", &spec(container, ""), "replicas: 2").as_str()).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(why(&cluster, "deployment").await.cause, "Container c runs and is not ready yet.");
+}
+
+async fn says(kind: &str, manifest: &str, part: &str) -> Cluster {
+    let cluster = with_scripts().start().await.unwrap();
+    plant(&cluster, manifest).await;
+    tokio::time::sleep(Duration::from_mins(1)).await;
+    let explanation = why(&cluster, kind).await;
+    assert!(explanation.cause.contains(part), "{manifest}{explanation:#?}");
+    cluster
+}
+
+fn with_scripts() -> ClusterBuilder {
+    let exits = |code| Script::exits(Duration::ZERO, code);
+    let builder = builder().fake_nodes(1).script("ends", exits(0)).script("fails", exits(3));
+    builder.script("runs", Script::runs()).script("arm", Script::pull_error("no matching manifest"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_state_of_a_job_and_a_cron_job_has_its_cause() {
+    let job = |image, more| format!("spec: {{template: {{spec: {}}}, {more}}}", spec(image, "restartPolicy: Never"));
+    for (image, more, part) in [
+        ("image: ends", "", "has completed"),
+        ("image: runs", "", "runs 1 pod"),
+        ("image: runs", "suspend: true", "is suspended"),
+        ("image: runs", "activeDeadlineSeconds: 5", "has failed for good"),
+    ] {
+        says("job", &object("batch/v1/Job", &job(image, more)), part).await;
+    }
+    for (image, more, part) in [
+        ("image: fails", "schedule: '* * * * *'", "code 3"),
+        ("image: ends", "schedule: '0 0 29 2 *'", "has not been due"),
+        ("image: ends", "schedule: '* * * * *', suspend: true", "is suspended"),
+        ("image: ends", "schedule: '* * * * *', successfulJobsHistoryLimit: 0", "The last Job has completed"),
+    ] {
+        let spec = format!("spec: {{jobTemplate: {{{}}}, {more}}}", job(image, "backoffLimit: 0"));
+        says("cronjob", &object("batch/v1/CronJob", &spec), part).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gates_pauses_broken_hooks_and_services_without_pods_are_named() {
+    let hook = "image: runs, lifecycle: {postStart: {httpGet: {port: absent}}}";
+    let service = |more| object("Service", &format!("spec: {{ports: [{{port: 80}}], {more}}}"));
+    let deployment = |image, more| workload("Deployment", &spec(image, ""), more);
+    for (kind, manifest, part) in [
+        ("pod", pod("image: runs", "schedulingGates: [{name: quota}]"), "The scheduling gate quota"),
+        ("pod", pod("image: runs", "readinessGates: [{conditionType: balanced}]"), "A readiness gate"),
+        ("pod", pod(hook, ""), "postStart hook"),
+        ("pod", pod("image: runs, readinessProbe: {tcpSocket: {port: absent}}", ""), "readiness probe"),
+        ("deployment", deployment("image: runs", "paused: true"), "is paused"),
+        ("service", service(""), "no selector and no ready endpoint"),
+        ("service", service("selector: {app: web}") + &deployment("image: fails", ""), "code 3"),
+    ] {
+        says(kind, &manifest, part).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_image_ends_the_back_off_at_once() {
+    for (image, part) in [("image: ends", "ends successfully"), ("image: arm", "the node's architecture")] {
+        let cluster = says("pod", &pod(image, ""), part).await;
+        cluster.apply(&pod("image: runs", "")).await.unwrap();
+        cluster.wait_for("pod/web", "Ready", Duration::from_secs(5)).await.unwrap();
+    }
+}
+
+/// A node under virtual time mounts no PersistentVolume at all.
+#[tokio::test]
+async fn a_volume_that_the_node_cannot_mount_is_named() {
+    let user = pod(
+        "image: 'idle:1', volumeMounts: [{name: v, mountPath: /v}]",
+        "volumes: [{name: v, persistentVolumeClaim: {claimName: web}}]",
+    );
+    let claim = object("PersistentVolumeClaim", &format!("spec: {{{CLAIM}, storageClassName: '', volumeName: web}}"));
+    for (source, part) in [
+        ("csi: {driver: disks.example, volumeHandle: a}", "registered CSI drivers"),
+        ("nfs: {server: files.example, path: /a}", "only PersistentVolumes of type local or hostPath"),
+    ] {
+        let spec = format!("spec: {{accessModes: [ReadWriteOnce], capacity: {{storage: 1Gi}}, {source}}}");
+        let cluster = with_guests().clock(ClusterClock::System).start().await.unwrap();
+        cluster.apply(&(object("PersistentVolume", &spec) + &claim + &user)).await.unwrap();
+        at_last(part, Duration::from_mins(1), async || why(&cluster, "pod").await.cause.find(part)).await;
+        cluster.shutdown().await;
+    }
 }

@@ -19,7 +19,7 @@ use super::zstd::Frames;
 use crate::digest::digest_of;
 use crate::files::open_program;
 
-/// How often a transfer is gone on with that broke without a byte since the last time.
+/// How often in a row a transfer may break without getting further. A registry without ranges starts each attempt at zero.
 const RESUMES_MAX: u32 = 4;
 /// The wait before that.
 const RESUME_AFTER: Duration = Duration::from_millis(500);
@@ -56,11 +56,11 @@ pub(super) async fn download(
         |error: std::io::Error| Stopped::Failed(format!("cannot keep what comes in {}: {error}", dir.display()));
     let file = NamedTempFile::new_in(dir).map_err(failed)?;
     let mut out = tokio::fs::File::from_std(file.reopen().map_err(failed)?);
-    let (mut written, mut tries) = (0, 0);
+    let (mut written, mut furthest, mut tries) = (0, 0, 0);
     while written < size {
-        let before = written;
         if let Err(why) = go_on(visitor, layer, &mut out, &mut written).await? {
-            tries = if written > before { 0 } else { tries + 1 };
+            tries = if written > furthest { 0 } else { tries + 1 };
+            furthest = furthest.max(written);
             if tries > RESUMES_MAX {
                 return Err(Stopped::Failed(format!("its layer broke off after {written} of {size} bytes: {why}")));
             }

@@ -8,7 +8,7 @@ use coracle_images::{Fetcher, Image, ImageStore, Registries};
 use coracle_runtime::{ImageError, ImageInfo, Login, RuntimeKind, canonical_image_name};
 use ruzstd::encoding::CompressionLevel;
 use serde_json::json;
-use server::{IMAGE_CONFIG, Key, LOGIN, Registry, WASM_CONFIG, digest};
+use server::{IMAGE_CONFIG, Key, LOGIN, Registry, WASM_CONFIG, WITHOUT_RANGES, digest};
 use tempfile::TempDir;
 
 const MODULE: &[u8] = b"\0asm\x01\0\0\0";
@@ -31,6 +31,11 @@ impl Node {
 
     async fn pull(&self, image: &str) -> Result<(Image, ImageInfo), ImageError> {
         self.pull_as(image, &[]).await
+    }
+
+    async fn refuses(&self, image: &str, why: &str) {
+        let refused = self.pull(image).await.map(drop);
+        assert!(matches!(&refused, Err(ImageError::Pull(said)) if said.contains(why)), "{refused:?}");
     }
 
     async fn pull_as(&self, image: &str, logins: &[Login]) -> Result<(Image, ImageInfo), ImageError> {
@@ -155,4 +160,49 @@ async fn a_password_is_shown_to_whoever_a_refused_manifest_names() {
         let pulled = node.pull_as(&image, &login).await;
         assert!(pulled.is_ok(), "{key:?}: {pulled:?}");
     }
+}
+
+#[tokio::test]
+async fn a_pull_without_ranges_starts_again_and_ends_when_it_gets_no_further() {
+    let (node, registry, module) = (Node::new(), Registry::start(), large());
+    registry.image(WITHOUT_RANGES, (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
+    let name = format!("{}/{WITHOUT_RANGES}:v1", registry.host);
+    registry.break_off(30);
+    node.refuses(&name, "its layer broke off").await;
+    registry.break_off(1);
+    let (image, _) = node.pull(&name).await.unwrap();
+    assert!(*node.store.contents(&image.digest).unwrap() == *module);
+}
+
+#[tokio::test]
+async fn a_layer_that_is_too_long_or_no_webassembly_is_refused() {
+    let (node, registry) = (Node::new(), Registry::start());
+    let name = format!("{}/web:v1", registry.host);
+    registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", b"a plain text"));
+    node.refuses(&name, "its program").await;
+    registry.put(format!("/v2/web/blobs/{}", digest(b"a plain text")), "application/wasm", large());
+    node.refuses(&name, "is larger than the 12 bytes").await;
+    assert!(node.store.list().is_empty());
+}
+
+#[tokio::test]
+async fn an_index_must_lead_to_an_image_for_wasi() {
+    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+    let (node, registry) = (Node::new(), Registry::start());
+    let publish = |os: &str, inner: &str| {
+        let entry = json!({"mediaType": "application/vnd.oci.image.manifest.v1+json", "digest": inner, "size": 1,
+            "platform": {"os": os, "architecture": "wasm"}});
+        let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [entry]}).to_string().into_bytes();
+        for reference in ["all", &digest(&index)] {
+            registry.put(format!("/v2/web/manifests/{reference}"), INDEX, index.clone());
+        }
+        digest(&index)
+    };
+    let image = registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
+    let (name, index) = (format!("{}/web:all", registry.host), publish("unknown", &image));
+    node.refuses(&name, "an index without an image for wasi/wasm").await;
+    publish("wasip1", &index);
+    node.refuses(&name, "its index leads to another index").await;
+    publish("wasip1", &image);
+    node.pull(&name).await.unwrap();
 }

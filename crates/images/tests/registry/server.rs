@@ -14,6 +14,9 @@ pub(crate) const WASM_CONFIG: &str = "application/vnd.wasm.config.v0+json";
 /// The type of the config of images with a file system.
 pub(crate) const IMAGE_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 
+/// A repository that sends the whole blob to a client that asks for a range.
+pub(crate) const WITHOUT_RANGES: &str = "without-ranges";
+
 /// The answers by path: a media type and the bytes.
 type Contents = Arc<Mutex<BTreeMap<String, (String, Vec<u8>)>>>;
 
@@ -105,7 +108,13 @@ impl Registry {
         let named = digest(&manifest);
         self.put(format!("/v2/{name}/blobs/{}", digest(&config.1)), config.0, config.1);
         self.put(format!("/v2/{name}/blobs/{}", digest(layer.1)), layer.0, layer.1.to_vec());
-        self.put(format!("/v2/{name}/manifests/v1"), "application/vnd.oci.image.manifest.v1+json", manifest);
+        for reference in ["v1", &named] {
+            self.put(
+                format!("/v2/{name}/manifests/{reference}"),
+                "application/vnd.oci.image.manifest.v1+json",
+                manifest.clone(),
+            );
+        }
         named
     }
 
@@ -158,6 +167,7 @@ fn answer(mut stream: TcpStream, head: &str, contents: &Contents, breaks: &Atomi
         let range = line.to_ascii_lowercase();
         range.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse::<usize>().ok()
     });
+    let from = from.filter(|_| !path.contains(WITHOUT_RANGES));
     let found = contents.lock().unwrap().get(&path).cloned();
     let Some((kind, bytes)) = found else {
         let body = r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#;
@@ -175,5 +185,5 @@ fn answer(mut stream: TcpStream, head: &str, contents: &Contents, breaks: &Atomi
     );
     let is_blob = path.contains("/blobs/") && length > 1000;
     let broken = is_blob && breaks.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok();
-    let _ = stream.write_all(if broken { &rest[..length / 3] } else { rest });
+    let _ = stream.write_all(if broken { &rest[..length / (3 + breaks.load(Ordering::SeqCst) % 2)] } else { rest });
 }
