@@ -127,10 +127,21 @@ impl NodeAgent {
         [self.pods.next_wakeup(), self.node.next_wakeup(), checkpoint, heartbeat, images].into_iter().flatten().min()
     }
 
-    /// The checkpoint for an orderly stop, if the last one is out of date. The driver saves it after any earlier one, and steps no more.
+    /// The checkpoint for an orderly stop, once the agent has adopted its pods. The driver saves it after any earlier one, and steps no more.
     pub fn final_checkpoint(&self, now: Now) -> Option<Checkpoint> {
-        (self.pods.has_begun() && self.checkpoint_due.is_some())
-            .then(|| self.pods.checkpoint(now, &self.shared.objects))
+        let mut checkpoint = (self.shared.config.checkpoints && self.pods.has_begun())
+            .then(|| self.pods.checkpoint(now, &self.shared.objects))?;
+        // These containers have never started. The next agent would take them for lost, and fail a pod that must not restart.
+        for id in self.shared.unsaved.iter().chain(self.saving.iter().flatten()) {
+            let containers =
+                checkpoint.pods.iter_mut().filter(|pod| pod.uid == id.pod).flat_map(|pod| &mut pod.containers);
+            for kept in containers
+                .filter(|kept| kept.name == id.container && kept.instance == Some(0) && kept.terminated.is_none())
+            {
+                (kept.instance, kept.runtime_id) = (None, None);
+            }
+        }
+        Some(checkpoint)
     }
 
     fn begin(&mut self, now: Now, out: &mut Vec<Output>) {
@@ -221,6 +232,7 @@ impl NodeAgent {
             } else {
                 context.shared.objects.insert(object);
             }
+            self.something_happened(now);
         }
     }
 
@@ -233,6 +245,8 @@ impl NodeAgent {
                     self.node.retry_now();
                 }
                 self.pods.answered(&uid, id, response, &context);
+                // The answer may hold a token.
+                self.something_happened(now);
             }
             Purpose::RegisterNode | Purpose::NodeStatus => self.node.answered(&purpose, response, &context),
         }

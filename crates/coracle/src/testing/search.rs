@@ -21,6 +21,8 @@ use crate::{Cluster, ClusterBuilder, Error, Fault, IntoManifest, Manifest};
 const QUIET_PERIOD: Duration = Duration::from_mins(6);
 /// Each thread holds a whole cluster.
 const THREADS_MAX: usize = 64;
+/// The stack of a main thread on Linux, because the first runs may have had that.
+const STACK_BYTES: usize = 8 << 20;
 
 /// Runs a controller through a scenario without faults, and then once for each [`Fault`] at each of its writes and watch events.
 /// After each step, every run must reach the state of the run without faults. `docs/guides/testing.md` is the guide.
@@ -340,7 +342,9 @@ impl Search {
         let first = std::thread::scope(|scope| {
             // A report takes its test's name from the thread. If the system refuses a thread, the others do its work.
             let name = std::thread::current().name().unwrap_or("main").to_owned();
-            let spawn = |_| std::thread::Builder::new().name(name.clone()).spawn_scoped(scope, work).ok();
+            let spawn = |_| {
+                std::thread::Builder::new().name(name.clone()).stack_size(STACK_BYTES).spawn_scoped(scope, work).ok()
+            };
             let others: Vec<_> = (1..self.threads.min(THREADS_MAX)).filter_map(spawn).collect();
             let own = work();
             let others =

@@ -250,3 +250,28 @@ fn starts_at_the_same_time_share_a_checkpoint() {
     assert_eq!(h.running(), 50);
     assert!(h.checkpoints - before < 10, "{} checkpoints", h.checkpoints - before);
 }
+
+#[test]
+fn a_container_that_still_waits_for_the_disk_at_an_orderly_stop_runs_afterwards() {
+    let mut h = Harness::new();
+    h.disk_refusal = Some("no space left on device");
+    h.apply(job("job"));
+    h.advance(secs(10));
+    h.disk_refusal = None;
+    h.stop_and_restart();
+    h.advance(secs(10));
+    assert_eq!((h.starts_of("c"), h.last_phase("job")), (1, "Running"));
+}
+
+#[test]
+fn a_checkpoint_follows_an_object_that_only_the_next_start_reads() {
+    let (mut h, mut web) = (Harness::new(), pod("web"));
+    web["spec"]["containers"][0]["envFrom"] = json!([{"configMapRef": {"name": "settings"}}]);
+    h.config_map("settings", json!({"COLOUR": "red"}));
+    h.apply(web);
+    h.advance(secs(10));
+    let before = h.checkpoints;
+    h.config_map("settings", json!({"COLOUR": "blue"}));
+    h.advance(secs(2));
+    assert_eq!(h.checkpoints, before + 1);
+}

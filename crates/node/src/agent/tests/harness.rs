@@ -318,6 +318,11 @@ impl Harness {
         self.tell_everything();
     }
 
+    pub(super) fn stop_and_restart(&mut self) {
+        self.checkpoint = self.agent.final_checkpoint(self.now).or(self.checkpoint.take());
+        self.restart();
+    }
+
     pub(super) fn restart_without_checkpoint(&mut self) {
         self.begin_anew(None);
         self.tell_everything();
