@@ -12,7 +12,10 @@ cd "$1/databases"
 mkdir -p examples/search_test
 cp "$TOP/examples/search_test.rs" examples/search_test/main.rs
 cp "$TOP/examples/operator.rs" examples/search_test/
-cargo build --example search_test
+cp -rT examples/search_test examples/search_test_mimalloc
+grep -o '#\[global_allocator\][^`]*' "$TOP/docs/guides/testing.md" >>examples/search_test_mimalloc/main.rs
+cargo add --quiet --dev mimalloc
+cargo build --examples
 SEARCH=${CARGO_TARGET_DIR:-target}/debug/examples/search_test
 
 ADDRESS=127.42.0.1
@@ -61,11 +64,11 @@ search() {
   awk -v runs="$(sed -n 's/.*no bug in \([0-9]*\) runs.*/\1/p' "$WORK/summary")" '{ print $1 / runs, ($2 + $3) / runs }' <<<"$times"
 }
 
-echo "wall and processor seconds of: a start, a run on all processors, a run on one thread"
+echo "wall and processor seconds of: a start, a run on all processors, a run on one thread, a run on all with mimalloc"
 for _ in 1 2 3 4 5; do
-  { start && search && search --one-thread; } >"$WORK/round"
+  { start && search && search --one-thread && SEARCH=${SEARCH}_mimalloc search; } >"$WORK/round"
   paste -s "$WORK/round" | tee -a "$WORK/rounds"
 done
 cat "$WORK/summary"
 median() { awk "{ print $1 }" "$WORK/rounds" | sort -g | sed -n 3p; }
-echo "runs in the time of a start: all processors $(median '$1 / $3'), one thread $(median '$1 / $5'), by processor time $(median '$2 / $6')"
+echo "runs in the time of a start: all processors $(median '$1 / $3'), one thread $(median '$1 / $5'), with mimalloc $(median '$1 / $7'), by processor time $(median '$2 / $6')"
