@@ -260,7 +260,7 @@ fn a_container_that_still_waits_for_the_disk_at_an_orderly_stop_runs_afterwards(
     h.disk_refusal = None;
     h.stop_and_restart();
     h.advance(secs(10));
-    assert_eq!((h.starts_of("c"), h.last_phase("job")), (1, "Running"));
+    assert_eq!((h.starts_of("c"), h.last_phase("job")), (1, "Succeeded"));
 }
 
 #[test]
