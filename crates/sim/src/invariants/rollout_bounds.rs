@@ -98,8 +98,10 @@ impl RolloutBounds {
         let is_over = |(pod, at): &(&Uid, &Timestamp)| {
             **at + ON_ITS_WAY < now && pods.get(&Some(*pod)).is_none_or(|available| *available)
         };
-        let over: Vec<Uid> =
-            lost.iter().filter(is_over).map(|(pod, _)| pod.clone()).take(lost.len() - missing).collect();
+        let mut over: Vec<Uid> = lost.iter().filter(is_over).map(|(pod, _)| pod.clone()).collect();
+        // Recovered pods go first. If one stayed in place of a deleted pod, its next loss would not count.
+        over.sort_by_key(|pod| !pods.contains_key(&Some(pod)));
+        over.truncate(lost.len() - missing);
         lost.retain(|pod, _| !over.contains(pod));
         Ok(())
     }
