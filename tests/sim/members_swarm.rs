@@ -51,3 +51,8 @@ fn members_that_die_stall_and_lose_each_other_stay_one_cluster() {
 fn a_read_that_overtakes_the_first_read_of_a_starting_member_sees_the_state() {
     run(&[135]);
 }
+
+#[test]
+fn a_pod_that_is_lost_twice_does_not_count_against_its_rollout() {
+    run(&[452]);
+}
