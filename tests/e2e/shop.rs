@@ -12,7 +12,7 @@ use crate::harness::{Embedded, User, python_component};
 use crate::tests;
 
 tests! {
-    the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself: [WasmTargets, Python("componentize_py")],
+    the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself: [WasmTargets, Python("componentize_py"), Alone],
     the_embedding_guide_shows_the_files_of_the_shop: [],
     a_shell_calls_a_function_in_wave: [],
 }
