@@ -115,7 +115,7 @@ impl Machines {
         })
     }
 
-    /// Runs a step of the user who sits at a host.
+    /// Runs a test's step in a host's network namespace.
     fn on<T>(&self, host: usize, step: impl FnOnce(&Cluster) -> T) -> T {
         self.hosts.inside(host, || step(&self.members[host]))
     }

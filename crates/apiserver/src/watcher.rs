@@ -36,7 +36,7 @@ const LAST_BOOKMARK: Duration = Duration::from_secs(2);
 /// How often a watch looks at the nodes' heartbeats: twice in their usual interval.
 const LEASES_EVERY: Duration = Duration::from_secs(5);
 
-/// The nodes' Leases in a watch. They change without a revision, so the watch compares them with those that it has sent.
+/// The nodes' Leases in a watch. They change without a revision, so the watch compares each Lease with its last sent version.
 #[derive(Debug)]
 struct NodeLeases {
     /// Until the first poll: the revision whose Nodes the client knows.

@@ -137,7 +137,7 @@ pub struct VolumeFile {
     pub contents: Bytes,
     /// The permission bits.
     pub mode: u32,
-    /// The user who gets the file with mode 0600, if the runtime has users and may give files away.
+    /// The uid of the owner. The runtime sets it with mode 0600, if it has users and may change owners.
     pub owner: Option<u32>,
 }
 

@@ -83,7 +83,7 @@ impl Needs {
         let named = named.chain(class.as_ref().map(|class| &class["handler"]));
         needs.handlers.extend(named.filter_map(Value::as_str).map(str::to_owned));
         let is_named = !needs.handlers.is_empty();
-        // As in Kubernetes, the node reports a handler that nobody knows. A node with one of Coracle's own may still come.
+        // As in Kubernetes, the node reports an unknown handler. A node with one of Coracle's own handlers may still join.
         let is_offered = |handler: &String| nodes.iter().any(|node| node.handlers.contains(handler));
         needs
             .handlers
