@@ -9,7 +9,7 @@
 #   both        that, and then cargo test --workspace in the same clone
 #   embed       the first cargo test of a new crate that depends on coracle, without the feature wasm
 #   embed-wasm  the same with it
-#   edit        one line changed in apiserver, until that crate's tests have run
+#   edit        one line changed in apiserver, until that crate's tests have run, with CONTRIBUTING's settings
 #   dist        the build of profile dist, and the size of its binary
 #
 # A warm row prepares itself unless its cold row ran before. Processor time excludes Docker Engine and its containers.
@@ -127,9 +127,10 @@ for row; do
     embed-wasm) embed '"client", "wasm"' ;;
     edit)
       clone edit
-      prepare cargo test --package coracle-apiserver --no-run
+      tests=(env CARGO_INCREMENTAL=1 CARGO_PROFILE_DEV_CODEGEN_UNITS=256 cargo test --package coracle-apiserver)
+      prepare "${tests[@]}" --no-run
       change "$CHANGED"
-      measure cargo test --package coracle-apiserver
+      measure "${tests[@]}"
       ;;
     dist)
       clone dist
