@@ -76,7 +76,7 @@ fn follow(guide: &str) {
         }
         for (host, command, expected) in steps(block.strip_prefix("console\n").expect("it is a file or a shell")) {
             let ran = eventually(&format!("`{command}` prints\n{expected}"), || {
-                let ran = machines.run(host, &command.replace("--token TOKEN", &format!("--token {token}")));
+                let ran = machines.run(host, &command.replace(" TOKEN", &format!(" {token}")));
                 if shows(&ran, &expected) {
                     return Ok(ran);
                 }
