@@ -63,7 +63,7 @@ until_ready() {
   XDG_DATA_HOME=$PWD/target/data XDG_CONFIG_HOME=$PWD/target/config KUBECONFIG=$PWD/target/kubeconfig \
     $(sed -n 's/^\$ \(cargo run .*\)/\1/p' README.md) >up.log 2>&1 &
   local pid=$!
-  while kill -0 "$pid" && ! grep -q 'Press Ctrl-C' up.log; do sleep 0.5; done
+  while kill -0 "$pid" && ! grep -qs 'Press Ctrl-C' up.log; do sleep 0.5; done
   cat up.log
   kill "$pid" && wait "$pid"
 }
@@ -121,7 +121,7 @@ for row; do
     up | both)
       clone up
       measure until_ready
-      [ "$row" = up ] || measure cargo test --workspace
+      [ "$row" = up ] || measure cargo test --workspace --no-fail-fast
       ;;
     embed) embed '"client"' ;;
     embed-wasm) embed '"client", "wasm"' ;;

@@ -13,7 +13,7 @@ use crate::tests;
 tests! {
     guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp: [WasmTargets, Members(2)],
     a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback: [WasmTargets],
-    a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials: [WasmTargets, Namespaces, Program("curl")],
+    a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials: [WasmTargets, Namespaces, Program("curl"), Program("busybox")],
     the_api_tells_a_guest_without_a_token_nothing: [WasmTargets],
 }
 

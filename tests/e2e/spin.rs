@@ -16,7 +16,7 @@ tests! {
     a_guest_of_spins_sdk_has_keys_and_variables_under_each_name_on_both_backends:
         [Python("componentize_py"), Python("spin_sdk"), Program("redis-server")],
     each_component_of_a_manifest_has_its_own_routes_files_variables_stores_and_hosts: [WasmTargets],
-    a_pushed_application_runs_as_spins_operator_deploys_it: [WasmTargets, Registry, Program("curl")],
+    a_pushed_application_runs_as_spins_operator_deploys_it: [WasmTargets, Registry],
 }
 
 const SOURCE: &str = include_str!("../guests/programs/spin_sdk_names.py");

@@ -99,6 +99,8 @@ struct Load {
     closed: bool,
     /// A client left before the end of its answer.
     left: bool,
+    /// It has left the queue to other instances since it could last take a request.
+    withdrawn: bool,
     waker: Option<Waker>,
 }
 
@@ -229,6 +231,13 @@ impl Waiting {
         })
     }
 
+    /// Leaves the queue to the other instances. True if the pool then needs another. An instance does this once,
+    /// or each of its polls would add an instance until the first new one has started.
+    fn withdraw(&self, worker: &Worker) -> bool {
+        let withdrawn = std::mem::replace(&mut worker.load().withdrawn, true);
+        !withdrawn && self.call()
+    }
+
     fn forget(&mut self, worker: &Arc<Worker>) {
         if let Some(at) = self.free.iter().rposition(|free| Arc::ptr_eq(free, worker)) {
             self.free.remove(at);
@@ -269,8 +278,9 @@ impl Pool {
         let mut load = worker.load();
         if !may_take || !load.have_room() {
             drop(load);
-            return if waiting.call() { Next::CallAnother } else { Next::GoOn };
+            return if waiting.withdraw(worker) { Next::CallAnother } else { Next::GoOn };
         }
+        load.withdrawn = false;
         while let Some(job) = waiting.requests.pop_front() {
             let mut at = job.location.lock();
             if matches!(*at, At::Nowhere) {
@@ -292,7 +302,7 @@ impl Pool {
     fn lose(&self, worker: &Arc<Worker>) -> bool {
         let mut waiting = self.lock();
         waiting.forget(worker);
-        waiting.call()
+        waiting.withdraw(worker)
     }
 
     /// Fails all waiting requests, because no instance can start.
@@ -619,6 +629,19 @@ mod tests {
         assert!(matches!(pool.next(&worker, false), Next::CallAnother));
         let other = Arc::<Worker>::default();
         assert!(takes(&pool, &other).is_some() && !pool.is_short());
+    }
+
+    #[test]
+    fn a_busy_instance_asks_for_no_second_instance_while_one_starts() {
+        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let _tickets = [(); 3].map(|()| pool.ask(request()));
+        for _ in 0..2 {
+            assert!(takes(&pool, &worker).is_some());
+            assert!(matches!(pool.next(&worker, false), Next::CallAnother));
+            assert!(matches!(pool.next(&worker, false), Next::GoOn));
+        }
+        assert!(!pool.lose(&worker));
+        assert!(pool.lose(&Arc::default()), "the new instance has ended before it took the request");
     }
 
     #[test]

@@ -71,7 +71,8 @@ impl Need {
                 .or_else(|| missing(succeeds("dockerd", &["--version"]), "dockerd is not installed")),
             Self::Root => missing(is_root(), "the tests do not run as root"),
             Self::Cgroups => missing(MemoryCgroup::new(1 << 30).is_some(), "this user cannot make a memory cgroup"),
-            Self::Registry => missing(succeeds("docker-registry", &["--version"]), "docker-registry is not installed"),
+            Self::Registry => missing(succeeds("docker-registry", &["--version"]), "docker-registry is not installed")
+                .or_else(|| Self::Program("curl").look()),
             Self::Namespaces => missing(succeeds("ip", &["-V"]), "ip is not installed (Debian: iproute2)")
                 .or_else(|| missing(succeeds("iptables", &["--version"]), "iptables is not installed"))
                 .or_else(|| missing(may_have_namespaces(), "only root can make network namespaces")),

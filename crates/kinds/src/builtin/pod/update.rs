@@ -156,7 +156,7 @@ pub(super) fn check_status(new: &Value, old: &Value, causes: &mut Causes) {
     check_restarts(new, old, &path.child("containerStatuses"), causes);
 }
 
-/// Whether [`check_status`] needs the spec of the old pod: a container has ended.
+/// Whether `check_status` needs the spec of the old pod: a container has ended.
 pub fn status_check_reads_spec(old: &Value) -> bool {
     items(&old["status"], "containerStatuses").iter().any(ended)
 }
