@@ -56,3 +56,8 @@ fn a_read_that_overtakes_the_first_read_of_a_starting_member_sees_the_state() {
 fn a_pod_that_is_lost_twice_does_not_count_against_its_rollout() {
     run(&[452]);
 }
+
+#[test]
+fn a_rollout_does_not_count_on_pods_that_a_smaller_set_is_about_to_delete() {
+    run(&[1414]);
+}

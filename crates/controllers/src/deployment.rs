@@ -144,8 +144,9 @@ impl ReplicaSet {
         Workload(&self.value).status()
     }
 
+    /// The available pods that stay. After a set shrinks, its status still counts the pods that it is about to delete.
     fn available(&self) -> i64 {
-        self.status().available_replicas()
+        self.status().available_replicas().min(self.replicas)
     }
 }
 
