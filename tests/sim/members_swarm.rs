@@ -59,5 +59,10 @@ fn a_pod_that_is_lost_twice_does_not_count_against_its_rollout() {
 
 #[test]
 fn a_rollout_does_not_count_on_pods_that_a_smaller_set_is_about_to_delete() {
-    run(&[1414]);
+    run(&[1414, 1649]);
+}
+
+#[test]
+fn a_replica_set_may_grow_by_a_change_that_left_the_window_at_once() {
+    run(&[1709]);
 }

@@ -43,7 +43,7 @@ impl ReplicaBounds {
 
     fn note(&mut self, at: Instant, set: &Object) {
         let Some(uid) = set.metadata().uid.clone() else { return };
-        let replicas = set.value(None)["spec"]["replicas"].as_u64().unwrap_or(1);
+        let replicas = replicas_of(set);
         let wanted = self.wanted.entry(uid).or_default();
         wanted.before.retain(|(until, _)| *until > at);
         if replicas < wanted.now {
@@ -59,7 +59,8 @@ impl ReplicaBounds {
         };
         let Some(wanted) = self.wanted.get(&owner.uid) else { return Ok(()) };
         let before = wanted.before.iter().filter(|(until, _)| *until > at).map(|(_, replicas)| *replicas);
-        let most = before.fold(wanted.now, u64::max);
+        // A change of the set can leave the window before the check sees it.
+        let most = before.chain(view.by_uid(&owner.uid).map(|set| replicas_of(set))).fold(wanted.now, u64::max);
         let active = view.owned_by(&owner.uid).filter(|pod| is_active(pod)).count() as u64;
         if active > most {
             let why = format!("ReplicaSet {} has {active} pods and wants {most}", owner.name);
@@ -67,6 +68,10 @@ impl ReplicaBounds {
         }
         Ok(())
     }
+}
+
+fn replicas_of(set: &Object) -> u64 {
+    set.value(None)["spec"]["replicas"].as_u64().unwrap_or(1)
 }
 
 /// Whether it is a pod that runs or will.
