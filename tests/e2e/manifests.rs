@@ -23,7 +23,7 @@ const HEAD: &str = "apiVersion: example.com/v1\nkind: Sample\nmetadata: {name: a
 
 fn the_curl_lines_of_the_readme_apply_and_delete_a_file() {
     let cluster = Embedded::up();
-    cluster.write("web.yaml", &format!("{CONFIG}---\n{DEPLOYMENT}"));
+    cluster.write("web.yaml", &format!("{CONFIG}---\n{DEPLOYMENT}").replace("express-api", "shop"));
     let block = include_str!("../../README.md").split("```").find(|block| block.contains("/coracle/v1/apply?"));
     let lines = block.expect("the README has the lines").lines().skip(1);
     let (commands, printed): (Vec<&str>, Vec<&str>) = lines.partition(|line| line.starts_with(['$', ' ']));
@@ -36,7 +36,7 @@ fn the_curl_lines_of_the_readme_apply_and_delete_a_file() {
         finish(bash).ok()
     };
     assert_eq!(shell(&script).lines().collect::<Vec<_>>(), printed);
-    let deployment = cluster.get("/apis/apps/v1/namespaces/default/deployments/express-api-deployment");
+    let deployment = cluster.get("/apis/apps/v1/namespaces/default/deployments/shop-deployment");
     assert_eq!(deployment["status"]["availableReplicas"], 4);
     assert_eq!(shell(&script.replace("v1/apply", "v1/delete")).matches(" deleted\n").count(), 2);
     let powerless = shell(&script.replace("credentials", "credentials --service-account default/default"));

@@ -632,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_instance_asks_for_no_second_instance_while_one_starts() {
+    fn a_busy_instance_asks_for_another_only_once_after_each_request() {
         let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
         let _tickets = [(); 3].map(|()| pool.ask(request()));
         for _ in 0..2 {
