@@ -34,7 +34,7 @@ ROWS = [
     ("new connections through it", "HAProxy", 0.8, "network-proxy", "8 at a time: HAProxy.*?beside HAProxy#"),
     ("writes to three members, 1 client", "etcd", 1, "members-writes", "fsync, 3 members, 1 clients.*?ratio#"),
     ("writes to three members, 64 clients", "etcd", 1, "members-writes", "fsync, 3 members, 64 clients.*?ratio#"),
-    ("the start of 100 container pods", "docker run", 1, "containers-many", "1/`docker run`.*?ratio#"),
+    ("the start of 100 container pods", "200 calls of docker run", 1, "containers-many", "1/`docker run`.*?ratio#"),
     ("a fake pod until Ready*", OLD, 1, "compare", "1/a fake pod until Ready.*?ratio#"),
     ("the same with an unrelated policy*", OLD, 1.43, "compare", "1/unrelated policy and webhook.*?ratio#"),
     ("a create of a ConfigMap*", OLD, 1, "compare", "1/a create of a 1 KiB ConfigMap.*?ratio#"),
