@@ -39,6 +39,8 @@ KNOWN = {
     r'^apply: Kubernetes 200, Coracle 422.*Kubernetes: \{"content": \{\}.*Coracle: .*null': "Kubernetes removes a spec that an applied null empties; Coracle refuses",
     r"Coracle: .*boundary value must be of type integer": "Coracle refuses each integer whose bound is a fraction; Kubernetes takes some, such as a map's values",
     r'^definition: Kubernetes 201.*"type": "object", "format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
+    r"Kubernetes 422, Coracle 20.*Kubernetes: [^\n]*\d\dt\d\d[^\n]*cannot parse": "Kubernetes stores a date-time in lower case, and then its rules cannot read it",
+    r'other owners.*"x-kubernetes-list-type": "set".*Kubernetes: [^\n]*"owners": \{\}': "Kubernetes drops all managers of an object with a set that it cannot manage",
 }
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
@@ -92,7 +94,8 @@ GRAMMAR = {
     "duration($S) > duration('1s'); format.dns1123Label().validate($S).hasValue(); format.uri().validate($S).hasValue();"
     "format.datetime().validate($S).hasValue(); format.qualifiedName().validate($S).hasValue(); $S == $I; dyn($I) == $D",
     "I": "self.i; 2; $I + $I; $I - $I; $I * $I; $I / $I; $I % $I; -$I; size($S); size($L); int($D); int($S); $L[$I]; $L.sum(); $L.min();"
-    "$L.indexOf($I); $S.indexOf($S); $S.lastIndexOf($S); $S.indexOf($S, $I); $B ? $I : $I; self.?o.orValue($I); quantity($S).asInteger();"
+    "$L.indexOf($I); $S.indexOf($S); $S.lastIndexOf($S); $S.indexOf($S, $I); $S.lastIndexOf($S, $I);"
+    "$B ? $I : $I; self.?o.orValue($I); quantity($S).asInteger();"
     "timestamp($S).getHours(); int(uint($I)); size(bytes($S)); size($S.split($S)); size($S.split($S, $I)); semver($S).minor()",
     "D": "self.d; 0.5; $D + $D; $D * $D; $D / $D; double($I); double($S); quantity($S).asApproximateFloat()",
     "S": "self.s; self.t; 'a'; ''; $S + $S; string($I); string($D); $S.lowerAscii(); $S.trim(); $S.charAt($I); $S.substring($I);"

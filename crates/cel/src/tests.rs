@@ -54,6 +54,7 @@ const LANGUAGE: &str = r#"
 
 const LIBRARIES: &str = r"
     'héllo'.substring(1, 3) == 'él' && 'héllo'.lastIndexOf('l') == 3 && ' A '.trim().lowerAscii() == 'a'
+    [-1, 1, 3].all(i, 'a'.indexOf('', i) == i && 'a'.lastIndexOf('', i) == i) && 'a'.indexOf('a', 3) == -1
     'a,b,c'.split(',', 2) == ['a', 'b,c'] && 'abc'.split('', 2).join('-') == 'a-bc' && 'aaa'.replace('a', 'b', 2) == 'bba'
     '%s: %d, %.1f%%'.format([[1], -2, 1234.56]) == '[1]: -2, 1,234.6%'
     'a1b22'.findAll('\\d+') == ['1', '22'] && 'ab'.find('b' + '+') == 'b' && !'ab'.matches('^b')

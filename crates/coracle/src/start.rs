@@ -346,7 +346,11 @@ async fn open_member_file(
 }
 
 fn other_cluster(directory: &DataDirectory) -> String {
-    format!("{} holds a member of another cluster: join with an empty directory", directory.path().display())
+    let path = directory.path().display();
+    format!(
+        "{path} holds a member of another cluster. Join with an empty directory, \
+         or delete that member's data: `coracle down --delete-data --data-dir {path}`"
+    )
 }
 
 fn random_seed() -> Result<u64, Error> {

@@ -30,6 +30,8 @@ functions! { m;
     }
     "indexOf", SEARCH, Traverse {
         [Str(text), Str(part)] => index(text, text.find(part)),
+        // Kubernetes 1.34 finds the empty string at every offset, also outside the text.
+        [Str(_), Str(""), Int(from)] => Int(from),
         [Str(text), Str(_), Int(from)] if from > Str(text).size() as i64 => Int(-1),
         [Str(text), Str(part), Int(from)] => {
             let start = offset(m, text, from)?;
@@ -39,7 +41,8 @@ functions! { m;
     }
     "lastIndexOf", SEARCH, Traverse {
         [Str(text), Str(part)] => index(text, text.rfind(part)),
-        [Str(text), Str(part), Int(from)] if from >= Str(text).size() as i64 && !part.is_empty() => Int(-1),
+        [Str(_), Str(""), Int(from)] => Int(from),
+        [Str(text), Str(_), Int(from)] if from >= Str(text).size() as i64 => Int(-1),
         [Str(text), Str(part), Int(from)] => {
             index(text, text[..text.floor_char_boundary(offset(m, text, from)? + part.len())].rfind(part))
         },

@@ -198,7 +198,7 @@ async fn start(
     let is_joining = joining.is_some();
     if let Some(Joining { address, token, worker }) = joining {
         if last.is_some() {
-            say(&format!("This machine is a member already. It looks for the others at {address}, too."));
+            say(&format!("This machine has a cluster's data already. It looks for that cluster at {address}, too."));
         } else {
             say(&format!("Joining the cluster at {address}."));
         }

@@ -79,6 +79,16 @@ fn the_new_set_grows_only_after_the_old_one_has_deleted_its_surplus() {
 }
 
 #[test]
+fn the_old_set_does_not_shrink_for_pods_that_it_is_about_to_delete() {
+    let mut h = harness("deployment/web replicas=4");
+    run_to_the_end(&mut h);
+    h.world.refuse = Some(("delete Pod".into(), "not yet"));
+    h.apply("deployment/web image=v2");
+    run_to_the_end(&mut h);
+    assert_eq!(sizes(&h), [2, 1]);
+}
+
+#[test]
 fn an_undo_long_after_the_last_progress_does_not_keep_the_leader_busy() {
     let mut h = harness("deployment/web replicas=1 spec.progressDeadlineSeconds=600");
     run_to_the_end(&mut h);
