@@ -66,3 +66,28 @@ fn a_rollout_does_not_count_on_pods_that_a_smaller_set_is_about_to_delete() {
 fn a_replica_set_may_grow_by_a_change_that_left_the_window_at_once() {
     run(&[1709]);
 }
+
+#[test]
+fn a_member_may_be_removed_before_it_has_heard_anything() {
+    run(&[7659]);
+}
+
+#[test]
+fn a_binding_does_not_overtake_the_deletion_of_its_claim() {
+    run(&[10739]);
+}
+
+#[test]
+fn a_slow_snapshot_stays_beside_two_later_ones() {
+    run(&[12470]);
+}
+
+#[test]
+fn a_client_repeats_an_apply_that_an_election_lost() {
+    run(&[14190]);
+}
+
+#[test]
+fn a_run_of_a_cron_job_starts_once_although_the_next_leaders_clock_is_behind() {
+    run(&[18705, 19608]);
+}

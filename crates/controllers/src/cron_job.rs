@@ -95,6 +95,10 @@ impl OwnedJob<'_> {
         Job(&self.value).metadata().annotations().get(SCHEDULED)
     }
 
+    fn run(&self) -> Option<Timestamp> {
+        Timestamp::parse(self.scheduled()?).ok()
+    }
+
     fn stays(&self) -> bool {
         !self.object.is_terminating()
     }
@@ -165,7 +169,7 @@ impl<'a> Round<'a> {
         }
         // Without its Job, a run that the status lacks would start again.
         let recorded = CronJob(self.owner.value).status().last_schedule_time();
-        surplus.retain(|job| job.scheduled().and_then(|at| Timestamp::parse(at).ok()) <= recorded);
+        surplus.retain(|job| job.run() <= recorded);
         let batch = refusals.pick(surplus, PRUNED_MAX, |job| job.object.key());
         let own = self.owner.object.key();
         actions.extend(batch.into_iter().flat_map(|job| self.delete(job)).map(|action| action.after([own.clone()])));
@@ -209,7 +213,7 @@ impl<'a> Round<'a> {
                     let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
                     actions.push(warning(self.owner.object, "TooManyMissedTimes", message));
                 }
-                self.start(run, &zone, actions);
+                self.start(self.unrecorded_run(now).unwrap_or(run), &zone, actions);
             }
             Some(run) => {
                 actions.push(warning(
@@ -229,6 +233,13 @@ impl<'a> Round<'a> {
             ));
         }
         next
+    }
+
+    /// A run that a leader with a faster clock started and did not record. If an earlier run replaced it, it would start twice.
+    fn unrecorded_run(&self, now: Timestamp) -> Option<Timestamp> {
+        let ahead = self.active().filter_map(OwnedJob::run).filter(|run| now < *run && *run <= now + CLOCK_SKEW_MAX);
+        let started = ahead.filter(|run| self.jobs.contains_key(self.job_name(*run).as_str()));
+        started.max().filter(|_| self.spec.concurrency_policy() == "Replace")
     }
 
     fn job_name(&self, run: Timestamp) -> String {

@@ -14,7 +14,7 @@ use crate::history::{Access, History, Outcome, Ticket};
 use crate::world::{Flow, Origin, World};
 use crate::{Builder, Class, Script, manifest, render};
 
-/// How often [`TestCluster::apply`] repeats a request that a member without a majority refused.
+/// How often [`TestCluster::apply`] repeats a request that got no answer, or that a member without a majority refused.
 const APPLY_RETRIES: usize = 5;
 /// Events after which a run that was to end is not going to.
 const STEPS_MAX: u64 = 20_000_000;
@@ -179,15 +179,18 @@ impl TestCluster {
         for object in manifest::objects(text) {
             let request = manifest::request(self.view(), object);
             let (method, path) = (request.method, request.path.clone());
-            let mut response = self.request(request.clone());
-            // A member notices a moment late that its majority is back, so a user tries again.
+            let mut response = self.answer(request.clone());
+            // A member notices a moment late that its majority is back, and an election can lose a write. So a user tries again.
+            let lacks_majority = |response: &Response| {
+                response.failure().is_some_and(|status| status.message.starts_with("no majority"))
+            };
             for _ in 0..APPLY_RETRIES {
-                if response.failure().is_some_and(|status| status.message.starts_with("no majority")) {
+                if response.as_ref().is_none_or(lacks_majority) {
                     self.advance(Duration::from_secs(1));
-                    response = self.request(request.clone());
+                    response = self.answer(request.clone());
                 }
             }
-            if let Some(status) = response.failure() {
+            if let Some(status) = response.expect("no attempt got an answer").failure() {
                 panic!("{method:?} {path}: {}", status.message);
             }
             if let Some(name) = path.strip_prefix("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/") {
@@ -224,12 +227,18 @@ impl TestCluster {
     /// When the member crashes meanwhile: [`Self::submit`] is for that.
     #[track_caller]
     pub fn request(&mut self, request: Request) -> Response {
+        self.answer(request).expect("the member crashed before it answered")
+    }
+
+    /// `None`: the request's outcome is unknown.
+    #[track_caller]
+    fn answer(&mut self, request: Request) -> Option<Response> {
         let ticket = self.submit(request);
         self.run_until(|cluster| *cluster.history().outcome(ticket) != Outcome::Pending);
         match self.history().outcome(ticket) {
-            Outcome::Acknowledged(response) => response.clone(),
-            Outcome::Refused(status) => status.clone().into(),
-            Outcome::Pending | Outcome::Unknown => panic!("the member crashed before it answered"),
+            Outcome::Acknowledged(response) => Some(response.clone()),
+            Outcome::Refused(status) => Some(status.clone().into()),
+            Outcome::Pending | Outcome::Unknown => None,
         }
     }
 

@@ -28,7 +28,7 @@ pub(crate) struct Disk {
     /// The term before the one that the log has.
     earlier_term: u64,
     log: Option<Restored>,
-    /// The snapshots that are complete, by index: the newest and the one before.
+    /// The snapshots that are complete, by index.
     snapshots: Vec<(u64, Vec<u8>)>,
     /// The batches that are not durable yet, in order.
     pending: VecDeque<(PersistId, WalBatch)>,
@@ -97,7 +97,7 @@ impl Disk {
         }
     }
 
-    /// Keeps a snapshot; the log still says which one counts, and that one stays.
+    /// Keeps a snapshot; the log still says which one counts. As on a real disk, that one and all later ones stay.
     pub(crate) fn keep_snapshot(&mut self, index: u64, bytes: Vec<u8>) {
         let named = self.log.as_ref().map_or(0, |log| log.snapshot.mark.index);
         self.snapshots.retain(|(kept, _)| *kept != index);
@@ -107,7 +107,7 @@ impl Disk {
         let mut position = 0;
         self.snapshots.retain(|(index, _)| {
             position += 1;
-            *index == named || position > newest
+            *index >= named || position > newest
         });
     }
 

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use coracle_api::resources::PODS;
-use coracle_api::{Cause, GroupResource, Object, ObjectKey, Outline, Response, Status};
+use coracle_api::{Cause, GroupResource, Object, ObjectKey, Outline, Response, Status, storage};
 use coracle_kinds::builtin::{add_topology, rules_of};
+use coracle_store::{Precondition, View};
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -31,6 +32,7 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     let mut pod = old.outline();
     let (mut metadata, mut spec) = (pod.child("metadata"), pod.child("spec"));
     check_pod(old, &spec, &binding)?;
+    let claims = check_claims(context.view, old)?;
     let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
     add_topology(context.view, &node, &mut binding);
     let answer = Response::from(Status::success(201));
@@ -49,7 +51,8 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     let mut attributes = old.attributes().clone();
     attributes.insert("spec.nodeName".into(), node);
     attributes.entry("status.nominatedNodeName".into()).and_modify(String::clear);
-    let transaction = put_body(old.key(), pod.into_text().into(), attributes)?;
+    let mut transaction = put_body(old.key(), pod.into_text().into(), attributes)?;
+    transaction.preconditions.extend(claims);
     Ok(Step::Propose(Proposal::of_change(old, transaction, Finish::Answer(answer))))
 }
 
@@ -89,6 +92,18 @@ fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
     Ok(())
+}
+
+/// The preconditions that keep the pod's claims until the binding. Only a bound pod protects a claim from its deletion.
+fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> {
+    let unchanged = |claim: &Arc<Object>| {
+        if claim.is_terminating() {
+            let why = format!("persistentvolumeclaim {:?} is being deleted", claim.key().name);
+            return Err(Status::conflict(&BINDINGS, &pod.key().name, why));
+        }
+        Ok(Precondition::At(claim.key().clone(), claim.revision()))
+    };
+    storage::claims_of(pod).filter_map(|key| view.object(&key)).map(unchanged).collect()
 }
 
 /// The pod gets the annotations and labels of its binding.

@@ -35,6 +35,20 @@ fn a_pod_is_bound_once_and_found_by_its_node() {
 }
 
 #[test]
+fn a_pod_whose_claim_is_being_deleted_is_not_bound() {
+    let (mut server, claims) = (Server::new(), "/api/v1/namespaces/default/persistentvolumeclaims");
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    server.ok(Method::Post, claims, json!({"metadata": {"name": "data"}, "spec": spec}));
+    let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}});
+    let spec = json!({"containers": [{"name": "c", "image": "i"}], "volumes": [volume]});
+    server.ok(Method::Post, PODS_PATH, json!({"metadata": {"name": "p"}, "spec": spec}));
+    server.ok(Method::Delete, &format!("{claims}/data"), Value::Null);
+    let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}});
+    let (code, message) = server.fails(Method::Post, &format!("{PODS_PATH}/p/binding"), binding);
+    assert!(code == 409 && message.ends_with("\"data\" is being deleted"), "{code} {message}");
+}
+
+#[test]
 fn a_pod_gets_the_region_and_zone_of_its_node() {
     let mut server = Server::new();
     let place = json!({"topology.kubernetes.io/region": "r", "topology.kubernetes.io/zone": "z", "other": "o"});

@@ -104,6 +104,23 @@ fn a_run_by_a_clock_that_was_days_ahead_does_not_stop_the_schedule() {
 }
 
 #[test]
+fn an_earlier_run_does_not_replace_one_that_a_faster_clock_started() {
+    let mut h = hourly("spec.concurrencyPolicy=Replace");
+    h.world.refuse = Some(("status CronJob".into(), "the leader fails"));
+    pass(&mut h, 121);
+    h.world.refuse = None;
+    h.world.now.wall = h.world.now.wall - Duration::from_mins(8);
+    let (view, now) = (h.world.view(), h.world.now);
+    h.manager.clock_jumped(&view, now);
+    for _ in 0..20 {
+        pass(&mut h, 1);
+        assert_eq!(runs(&h), "12");
+    }
+    pass(&mut h, 60);
+    assert_eq!(runs(&h), "13");
+}
+
+#[test]
 fn a_running_job_that_a_user_deletes_is_reported_missing_and_a_replaced_one_is_not() {
     let mut h = hourly("spec.concurrencyPolicy=Replace");
     pass(&mut h, 120);

@@ -124,6 +124,10 @@ impl Run<'_> {
                 self.c.want(id, Wants::Auto);
             }
         }
+        // A real member that has heard nothing dials the others, and the handshake tells it of its removal. This network has no handshake.
+        for status in self.c.statuses().iter().filter(|status| status.term == 0 && self.removed.contains(&status.id)) {
+            self.c.crash(status.id);
+        }
         let until = self.c.elapsed() + CHANGES_MAX;
         while !self.group_is_as_asked() {
             let statuses = self.c.statuses();
