@@ -40,7 +40,7 @@ KNOWN = {
     r"Coracle: .*boundary value must be of type integer": "Coracle refuses each integer whose bound is a fraction; Kubernetes takes some, such as a map's values",
     r'^definition: Kubernetes 201.*"type": "object", "format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
     r"Kubernetes 422, Coracle 20.*Kubernetes: [^\n]*\d\dt\d\d[^\n]*cannot parse": "Kubernetes stores a date-time in lower case, and then its rules cannot read it",
-    r'other owners.*"x-kubernetes-list-type": "set".*Kubernetes: [^\n]*"owners": \{\}': "Kubernetes drops all managers of an object with a set that it cannot manage",
+    r'other owners.*"items": \{"type": "array"[^\n]*"x-kubernetes-list-type": "set".*Kubernetes: [^\n]*"owners": \{\}': "Kubernetes drops all managers of an object with some sets of lists",
 }
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"

@@ -76,10 +76,15 @@ pub(crate) fn record(folder: &Path, claim: &str) {
     }
 }
 
-/// The message for a member that the cluster has removed, with the volumes that its advice would destroy.
+/// The message for a member that the cluster has removed.
 pub(crate) fn advice_for_removed(directory: Option<&Path>) -> String {
     const REMOVED: &str = "this member was removed from the cluster";
     let Some(directory) = directory else { return REMOVED.into() };
+    format!("{REMOVED}; to join anew, {}", advice_to_delete(directory))
+}
+
+/// The command that deletes a member's data, and the volumes that it would destroy.
+pub(crate) fn advice_to_delete(directory: &Path) -> String {
     let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
     let volumes = match local_volumes(&directory) {
         Ok(volumes) if volumes.is_empty() => String::new(),
@@ -89,10 +94,13 @@ pub(crate) fn advice_for_removed(directory: Option<&Path>) -> String {
         }
         Err(error) => format!("; that also destroys its volumes, which are not listed here: {error}"),
     };
-    format!(
-        "{REMOVED}; to join anew, delete its data: `coracle down --delete-data --data-dir {}`{volumes}",
-        directory.display()
-    )
+    format!("delete its data: `coracle down --delete-data --data-dir {}`{volumes}", shell_word(&directory))
+}
+
+/// A path as one word of a command that a user may paste. The default data directory of macOS has a space.
+pub fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if cfg!(windows) { format!("\"{text}\"") } else { shlex::try_quote(&text).unwrap_or_default().into_owned() }
 }
 
 #[cfg(test)]
@@ -111,5 +119,11 @@ mod tests {
         let found: Vec<_> = found.iter().map(|it| it.to_string().replace(data.path().to_str().unwrap(), "")).collect();
         let unknown = "an unknown claim (/before-recovery-7/member-1/volumes/a)";
         assert_eq!(found, [unknown, "shop/db (/member-2/volumes/b)", "shop/queue (/volumes/c)"]);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn the_advice_quotes_a_path_with_a_space() {
+        assert!(advice_to_delete(Path::new("/no such folder")).ends_with("--data-dir '/no such folder'`"));
     }
 }

@@ -6,7 +6,7 @@ pub use coracle_engine::FEATURE_LEVEL;
 use serde_json::Value;
 
 pub use crate::backup::claim_in_backup;
-pub use crate::claims::{LocalVolume, local_volumes};
+pub use crate::claims::{LocalVolume, local_volumes, shell_word};
 use crate::condition::{self, Progress};
 #[cfg(feature = "docker")]
 pub use crate::data_plane::help_host_network;

@@ -316,7 +316,7 @@ async fn open_member_file(
     // A member file without keys was asked for, and the answer did not get to the disk.
     let found = MemberFile::read(directory.path())?.filter(|_| life == Life::Known);
     let mut member_file = match (found, &options.join) {
-        (Some(member_file), Some(join)) if !join.is_for(directory, &member_file) => {
+        (Some(member_file), Some(join)) if !join.is_for(directory, &member_file)? => {
             return Err(Error::new(ErrorKind::Invalid, other_cluster(directory)));
         }
         (Some(MemberFile { worker: None, .. }), Some(join)) if join.worker => {
@@ -346,11 +346,8 @@ async fn open_member_file(
 }
 
 fn other_cluster(directory: &DataDirectory) -> String {
-    let path = directory.path().display();
-    format!(
-        "{path} holds a member of another cluster. Join with an empty directory, \
-         or delete that member's data: `coracle down --delete-data --data-dir {path}`"
-    )
+    let (path, deletion) = (directory.path().display(), crate::claims::advice_to_delete(directory.path()));
+    format!("{path} holds a member of another cluster: join with an empty directory, or {deletion}")
 }
 
 fn random_seed() -> Result<u64, Error> {

@@ -96,14 +96,15 @@ fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(
 
 /// The preconditions that keep the pod's claims until the binding. Only a bound pod protects a claim from its deletion.
 fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> {
-    let unchanged = |claim: &Arc<Object>| {
-        if claim.is_terminating() {
-            let why = format!("persistentvolumeclaim {:?} is being deleted", claim.key().name);
-            return Err(Status::conflict(&BINDINGS, &pod.key().name, why));
-        }
-        Ok(Precondition::At(claim.key().clone(), claim.revision()))
+    let unchanged = |key: ObjectKey| {
+        let why = match view.object(&key) {
+            Some(claim) if !claim.is_terminating() => return Ok(Precondition::At(key, claim.revision())),
+            Some(_) => "is being deleted",
+            None => "not found",
+        };
+        Err(Status::conflict(&BINDINGS, &pod.key().name, format!("persistentvolumeclaim {:?} {why}", key.name)))
     };
-    storage::claims_of(pod).filter_map(|key| view.object(&key)).map(unchanged).collect()
+    storage::claims_of(pod).map(unchanged).collect()
 }
 
 /// The pod gets the annotations and labels of its binding.

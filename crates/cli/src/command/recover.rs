@@ -32,6 +32,6 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
         say(&format!("The data of the other members is now in {}.", aside.display()));
     }
     say(&format!("Revisions begin at {}: clients list again.", recovered.revision));
-    say(&format!("Start it: coracle up --data-dir {}", directory.display()));
+    say(&format!("Start it: coracle up --data-dir {}", coracle::program::shell_word(&directory)));
     Ok(())
 }

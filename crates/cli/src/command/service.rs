@@ -70,7 +70,7 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
     if answering(&unit.data_dir).await.is_some_and(|process| process != own) {
         bail!(
             "the cluster runs outside the service; stop it first: coracle down --data-dir {}",
-            unit.data_dir.display()
+            coracle::program::shell_word(&unit.data_dir)
         );
     }
     write_unit(path, &unit.text).with_context(|| format!("cannot write {}", path.display()))?;

@@ -96,7 +96,7 @@ fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
     say(&format!("{} holds the cluster as it was at {saved_at}, revision {revision}.", data_dir.display()));
     say_files(&summary);
     say("Do not restart the old members: they would form a second cluster with the same keys.");
-    say(&format!("Start it: coracle up --data-dir {}", data_dir.display()));
+    say(&format!("Start it: coracle up --data-dir {}", coracle::program::shell_word(data_dir)));
     check_is_complete(&summary, "the cluster is restored, but it lacks")
 }
 

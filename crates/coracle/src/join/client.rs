@@ -47,11 +47,21 @@ impl JoinOptions {
         self.address.trim_start_matches("https://").trim_end_matches('/')
     }
 
+    fn parsed_token(&self) -> Result<JoinToken, Error> {
+        let what =
+            "the join token is malformed: it must begin with C1, and contain \"::\" and a dot; copy the whole token";
+        JoinToken::parse(&self.token).ok_or_else(|| Error::new(ErrorKind::Join, what))
+    }
+
     /// Whether the token is for the cluster that a directory has a member of. A member needs no token to find the others again.
-    pub(crate) fn is_for(&self, directory: &DataDirectory, member: &MemberFile) -> bool {
-        let Some(token) = JoinToken::parse(&self.token) else { return self.token.is_empty() };
+    pub(crate) fn is_for(&self, directory: &DataDirectory, member: &MemberFile) -> Result<bool, Error> {
+        if self.token.is_empty() {
+            return Ok(true);
+        }
+        let token = self.parsed_token()?;
         let of_worker = member.worker.as_ref().map(|certificates| certificates.authority.clone());
-        Identity::certificates_of(directory).chain(of_worker).filter_map(|own| ca_hash(&own)).any(|own| own == token.ca)
+        let mut hashes = Identity::certificates_of(directory).chain(of_worker).filter_map(|own| ca_hash(&own));
+        Ok(hashes.any(|own| own == token.ca))
     }
 }
 
@@ -62,12 +72,7 @@ pub(crate) async fn join(
     name: String,
     listening: SocketAddr,
 ) -> Result<MemberFile, Error> {
-    let not_a_token = || {
-        let what =
-            "the join token is malformed: it must begin with C1, and contain \"::\" and a dot; copy the whole token";
-        Error::new(ErrorKind::Join, what)
-    };
-    let token = JoinToken::parse(&options.token).ok_or_else(not_a_token)?;
+    let token = options.parsed_token()?;
     let address = options.host_and_port();
     let authority = authority(address, &token).await?;
     let request = rcgen::CertificateParams::default().serialize_request(&member_key(directory)?);

@@ -170,6 +170,15 @@ async fn a_node_with_a_damaged_checkpoint_learns_its_pods_from_the_api_server() 
 }
 
 #[tokio::test]
+async fn a_malformed_token_does_not_tell_a_member_to_delete_its_data() {
+    let folder = tempfile::tempdir().unwrap();
+    let machine = || without_nodes().data_dir(folder.path()).listen(([127, 0, 0, 1], 0).into());
+    machine().start().await.unwrap().shutdown().await;
+    let error = machine().join("127.0.0.1:9", "cut").start().await.unwrap_err();
+    assert!(error.to_string().contains("the join token is malformed"), "{error}");
+}
+
+#[tokio::test]
 async fn a_directory_of_another_cluster_cannot_join_and_keeps_its_objects() {
     let (own, other) = (used(1).await, tempfile::tempdir().unwrap());
     let machine = |folder: &Path| without_nodes().data_dir(folder).listen(([127, 0, 0, 1], 0).into());
