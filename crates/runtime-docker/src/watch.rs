@@ -21,6 +21,8 @@ use crate::{labels, sweep};
 
 /// How long the end of a container waits for the rest of its output to be read: a following client hears nothing after the end.
 const DRAIN_WAIT: Duration = Duration::from_secs(10);
+/// How long the end of a killed container with a memory limit waits for a late OOM event.
+const OOM_EVENT_WAIT: Duration = Duration::from_millis(500);
 /// The message for a container that another client of the Engine removed.
 const REMOVED: &str = "the container was removed from Docker by somebody else";
 
@@ -228,6 +230,15 @@ pub(crate) fn last_words(shared: &Shared, id: &ContainerId) -> Option<String> {
     shared.pod_dir(&id.pod).ok()?.termination_message(&id.container, id.instance)
 }
 
+/// On a busy machine Docker 20.10 may hear of an OOM kill after the exit. It then sends the event, but never sets the container's flag.
+async fn has_oom_event(docker: &Docker, id: &str) -> bool {
+    let filters = HashMap::from([("container".into(), vec![id.into()]), ("event".into(), vec!["oom".into()])]);
+    // The Engine first repeats the past events that it still has.
+    let options = EventsOptions { since: Some("1".into()), until: None, filters: Some(filters) };
+    let mut events = std::pin::pin!(docker.events(Some(options)));
+    matches!(tokio::time::timeout(OOM_EVENT_WAIT, events.next()).await, Ok(Some(Ok(_))))
+}
+
 /// How a container ended, as Docker has it; `code` where it is gone already.
 pub(crate) async fn exit_of(docker: &Docker, id: &str, code: Option<i32>) -> Exit {
     let exit = |code, reason: Option<&str>| Exit {
@@ -241,7 +252,10 @@ pub(crate) async fn exit_of(docker: &Docker, id: &str, code: Option<i32>) -> Exi
         Ok(found) => {
             let state = found.state.unwrap_or_default();
             let code = state.exit_code.map_or_else(|| code.unwrap_or(137), |code| code as i32);
-            exit(code, (state.oom_killed == Some(true) && code != 0).then_some("OOMKilled"))
+            let is_limited = found.host_config.and_then(|config| config.memory).is_some_and(|bytes| bytes > 0);
+            let is_oom_killed = (state.oom_killed == Some(true) && code != 0)
+                || (code == 137 && is_limited && has_oom_event(docker, id).await);
+            exit(code, is_oom_killed.then_some("OOMKilled"))
         }
         Err(_) => code.map_or_else(|| lost(REMOVED), |code| exit(code, None)),
     }
