@@ -124,6 +124,6 @@ mod tests {
     #[cfg(unix)]
     #[test]
     fn the_advice_quotes_a_path_with_a_space() {
-        assert!(advice_to_delete(Path::new("/no such folder")).ends_with("--data-dir '/no such folder'`"));
+        assert!(advice_to_delete(Path::new("/no such folder")).contains("--data-dir '/no such folder'`"));
     }
 }

@@ -96,13 +96,14 @@ fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(
 
 /// The preconditions that keep the pod's claims until the binding. Only a bound pod protects a claim from its deletion.
 fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> {
-    let unchanged = |key: ObjectKey| {
-        let why = match view.object(&key) {
-            Some(claim) if !claim.is_terminating() => return Ok(Precondition::At(key, claim.revision())),
-            Some(_) => "is being deleted",
-            None => "not found",
-        };
-        Err(Status::conflict(&BINDINGS, &pod.key().name, format!("persistentvolumeclaim {:?} {why}", key.name)))
+    let unchanged = |key: ObjectKey| match view.object(&key) {
+        Some(claim) if claim.is_terminating() => {
+            let why = format!("persistentvolumeclaim {:?} is being deleted", key.name);
+            Err(Status::conflict(&BINDINGS, &pod.key().name, why))
+        }
+        Some(claim) => Ok(Precondition::At(key, claim.revision())),
+        // As in Kubernetes, the pod then waits on its node for the claim.
+        None => Ok(Precondition::Absent(key)),
     };
     storage::claims_of(pod).map(unchanged).collect()
 }

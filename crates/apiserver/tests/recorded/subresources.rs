@@ -35,7 +35,7 @@ fn a_pod_is_bound_once_and_found_by_its_node() {
 }
 
 #[test]
-fn a_pod_whose_claim_is_being_deleted_or_gone_is_not_bound() {
+fn a_pod_whose_claim_is_being_deleted_is_not_bound() {
     let (mut server, claims) = (Server::new(), "/api/v1/namespaces/default/persistentvolumeclaims");
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     server.ok(Method::Post, claims, json!({"metadata": {"name": "data"}, "spec": spec}));
@@ -44,11 +44,8 @@ fn a_pod_whose_claim_is_being_deleted_or_gone_is_not_bound() {
     server.ok(Method::Post, PODS_PATH, json!({"metadata": {"name": "p"}, "spec": spec}));
     server.ok(Method::Delete, &format!("{claims}/data"), Value::Null);
     let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}});
-    let (code, message) = server.fails(Method::Post, &format!("{PODS_PATH}/p/binding"), binding.clone());
-    assert!(code == 409 && message.ends_with("\"data\" is being deleted"), "{code} {message}");
-    server.merge(&format!("{claims}/data"), json!({"metadata": {"finalizers": null}}));
     let (code, message) = server.fails(Method::Post, &format!("{PODS_PATH}/p/binding"), binding);
-    assert!(code == 409 && message.ends_with("\"data\" not found"), "{code} {message}");
+    assert!(code == 409 && message.ends_with("\"data\" is being deleted"), "{code} {message}");
 }
 
 #[test]
