@@ -141,7 +141,7 @@ pub(in crate::command) fn command(data_dir: Option<&Path>, context: Option<&str>
     };
     let options = cluster.into_iter().chain(which.kubeconfig.as_deref().map(|file| ("--kubeconfig", text(file))));
     options.fold("coracle down".to_owned(), |command, (name, value)| {
-        format!("{command} {name} {}", shlex::try_quote(&value).unwrap_or_default())
+        format!("{command} {name} {}", coracle::program::shell_word(value.as_ref()))
     })
 }
 
