@@ -102,15 +102,14 @@ impl Problem {
 #[derive(Clone, Debug)]
 pub(super) struct Ignored {
     pub(super) kind: String,
-    name: Option<String>,
-    field: Option<String>,
+    /// `/NAME`, `:FIELD`, both or nothing. RBAC names contain colons, so only an object's name tells where the field begins.
+    rest: String,
 }
 
 impl Ignored {
     pub(super) fn parse(text: &str) -> Self {
-        let (object, field) = text.split_once(':').map_or((text, None), |(object, field)| (object, Some(field.into())));
-        let (kind, name) = object.split_once('/').map_or((object, None), |(kind, name)| (kind, Some(name.into())));
-        Self { kind: kind.into(), name, field }
+        let (kind, rest) = text.split_at(text.find(['/', ':']).unwrap_or(text.len()));
+        Self { kind: kind.into(), rest: rest.into() }
     }
 }
 
@@ -140,11 +139,12 @@ pub(super) fn is_derived(object: &Object) -> bool {
 impl Comparison {
     /// The ignored fields of an object. `None` among them stands for the whole object.
     fn ignored_of(&self, view: &View, key: &ObjectKey) -> Vec<Option<&str>> {
-        let is_about = |ignored: &&Ignored| {
-            ignored.name.as_deref().is_none_or(|name| *name == *key.name)
-                && view.registry().by_name(&ignored.kind).is_some_and(|found| found.group_resource == key.resource)
-        };
-        self.ignored.iter().filter(is_about).map(|ignored| ignored.field.as_deref()).collect()
+        let fields = self.ignored.iter().filter_map(|Ignored { kind, rest }| {
+            let rest = rest.strip_prefix('/').map_or(Some(rest.as_str()), |named| named.strip_prefix(&*key.name))?;
+            let field = if rest.is_empty() { None } else { Some(rest.strip_prefix(':')?) };
+            (view.registry().by_name(kind)?.group_resource == key.resource).then_some(field)
+        });
+        fields.collect()
     }
 
     pub(super) fn ignores(&self, view: &View, key: &ObjectKey) -> bool {

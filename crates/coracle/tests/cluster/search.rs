@@ -172,6 +172,21 @@ fn a_step_that_needs_the_work_of_a_held_controller_is_no_alarm() {
 }
 
 #[test]
+fn an_ignored_name_may_contain_a_colon() {
+    let passes = |ignored: &str| {
+        let leaves_a_role = search(async |_, client| {
+            let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "shop:reader"}});
+            let roles = Api::<k8s_openapi::api::rbac::v1::Role>::default_namespaced(client);
+            roles.patch("shop:reader", &PatchParams::apply("test"), &Patch::Apply(role)).await?;
+            Ok(())
+        });
+        leaves_a_role.delete(INPUT).ignore(ignored).filter(|_| false).run().is_ok()
+    };
+    assert_eq!(["role/shop:reader", "roles"].map(passes), [true; 2]);
+    assert_eq!(["role/shop", "role/shop:readers", "role/shop:reader:rules", "role:rules"].map(passes), [false; 4]);
+}
+
+#[test]
 fn a_search_that_could_prove_nothing_is_refused() {
     let refusal = |search: Search| search.run().unwrap_err().to_string();
     assert!(refusal(search(async |_, _| Ok(()))).contains("writes nothing"));
