@@ -1,6 +1,9 @@
 //! The addresses, contexts and tokens that a start chooses, and the advice that it prints.
 
+use std::ffi::OsStr;
 use std::net::TcpListener;
+use std::os::unix::ffi::OsStrExt as _;
+use std::process::Command;
 
 use serde_json::json;
 
@@ -19,6 +22,9 @@ tests! {
     commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone: [],
     up_and_down_work_with_any_server_file_that_a_power_cut_leaves: [],
     a_second_cluster_prints_the_command_that_stops_it_and_a_bare_down_stops_neither: [],
+    a_pasted_stop_command_does_not_depend_on_the_environment_of_the_start: [],
+    the_suggested_kubectl_command_quotes_its_kubeconfig: [],
+    a_data_directory_whose_path_is_not_utf_8_is_refused_before_it_is_made: [],
     down_does_not_stop_the_machine_of_a_copied_kubeconfig: [Namespaces],
     down_deletes_no_data_of_another_running_cluster: [],
     down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one: [],
@@ -159,14 +165,51 @@ fn a_second_cluster_prints_the_command_that_stops_it_and_a_bare_down_stops_neith
     std::os::unix::fs::symlink(main.kubeconfig(), second.kubeconfig()).expect("a link is made");
     let listen = format!("{}:0", second.ip());
     second.begin(program(second.directory()), &["up", "--unattended", "--nodes", "0", "--listen", &listen]);
-    let command = eventually("it names the command", || {
-        let output = second.output();
-        let line = output.lines().find(|line| line.ends_with("` stops it."));
-        line.and_then(|line| line.split('`').nth(1)).map(str::to_owned).ok_or(output.clone())
-    });
+    let command = stop_command(&second);
     assert!(main.coracle(&["down"]).fails().starts_with("error: 2 clusters run on this machine"));
     main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>()).ok();
     assert!(second.ended().success() && main.has_ended().is_none());
+}
+
+fn stop_command(cluster: &Cluster) -> String {
+    eventually("it names the command", || {
+        let output = cluster.output();
+        let line = output.lines().find(|line| line.ends_with("` stops it."));
+        line.and_then(|line| line.split('`').nth(1)).map(str::to_owned).ok_or(output.clone())
+    })
+}
+
+/// Starts `up` under its own `$KUBECONFIG`. The shell drops the harness's `--kubeconfig` and `--data-dir`.
+fn up_in_a_shell(options: &str) -> Cluster {
+    let (mut cluster, mut shell) = (Cluster::elsewhere(), Command::new("sh"));
+    let script = format!("exec \"$0\" up --unattended --nodes 0 --listen {}:0 {options}", cluster.ip());
+    shell.args(["-c", &format!("{script} --docker off --host-network off")]);
+    shell.arg(program(cluster.directory()).get_program()).current_dir(cluster.directory());
+    shell.env("HOME", cluster.directory()).env("KUBECONFIG", cluster.kubeconfig()).env_remove("XDG_DATA_HOME");
+    cluster.begin(shell, &[]);
+    cluster
+}
+
+fn a_pasted_stop_command_does_not_depend_on_the_environment_of_the_start() {
+    let mut main = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    for options in ["--memory", ""] {
+        let mut second = up_in_a_shell(options);
+        let command = stop_command(&second);
+        main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>()).ok();
+        assert!(main.has_ended().is_none() && second.ended().success(), "{command}");
+    }
+}
+
+fn the_suggested_kubectl_command_quotes_its_kubeconfig() {
+    let cluster = up_in_a_shell("--memory --kubeconfig 'my file'");
+    stop_command(&cluster);
+    assert!(cluster.output().contains("Use it: kubectl --kubeconfig 'my file' get pods"), "{}", cluster.output());
+}
+
+fn a_data_directory_whose_path_is_not_utf_8_is_refused_before_it_is_made() {
+    let mut cluster = up_in_a_shell(r"--data-dir $(printf 'caf\351')");
+    assert_eq!(cluster.ended().code(), Some(1), "{}", cluster.output());
+    assert!(!cluster.directory().join(OsStr::from_bytes(b"caf\xe9")).exists());
 }
 
 fn down_does_not_stop_the_machine_of_a_copied_kubeconfig() {

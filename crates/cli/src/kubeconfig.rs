@@ -121,19 +121,18 @@ impl Context {
 
 /// The file: the one that was named, the first of $KUBECONFIG, or ~/.kube/config; under `sudo` that of its caller.
 pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
-    if let Some(path) = named {
-        return Ok(path.to_owned());
-    }
-    let from_environment = std::env::var_os("KUBECONFIG");
-    let first = from_environment
-        .as_ref()
-        .and_then(|paths| std::env::split_paths(paths).find(|path| !path.as_os_str().is_empty()));
-    match first {
+    match chosen(named) {
         Some(path) => Ok(path),
         None => Ok(caller::home()
             .context("this user has no home directory; name a file with --kubeconfig")?
             .join(".kube/config")),
     }
+}
+
+/// The kubeconfig that `--kubeconfig` or else `$KUBECONFIG` names.
+pub(crate) fn chosen(named: Option<&Path>) -> Option<PathBuf> {
+    let first = |paths| std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty());
+    named.map(Path::to_owned).or_else(|| std::env::var_os("KUBECONFIG").and_then(first))
 }
 
 /// How to reach a cluster.
@@ -295,6 +294,7 @@ fn put_entry(
 ) -> Result<()> {
     let mut cluster = cluster_of(entry);
     let mut extensions = cluster["extensions"].as_array().cloned().unwrap_or_default();
+    let owner = owner.map(serde_json::to_value).transpose().context("a kubeconfig cannot name the data directory")?;
     extensions.extend(owner.map(|owner| json!({"name": OWNER, "extension": owner})));
     extensions.extend(process.map(|process| json!({"name": PROCESS, "extension": process})));
     extensions.extend(replaced.map(|replaced| json!({"name": REPLACED, "extension": {"context": replaced}})));

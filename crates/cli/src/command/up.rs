@@ -71,6 +71,12 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
         (Some(directory), _) => Some(directory.clone()),
         (None, _) => Some(connection::default_data_dir()?),
     };
+    // The kubeconfig and the PersistentVolumes record this path as text.
+    if let Some(Ok(directory)) = data_dir.as_ref().map(std::path::absolute)
+        && directory.to_str().is_none()
+    {
+        bail!("the path {} is not UTF-8; name another directory with --data-dir", directory.display());
+    }
     if let Some(directory) = &data_dir
         && let Some((_, connection)) = server_file::running(directory).await?
     {
@@ -482,7 +488,6 @@ fn say_network(up: &Up, cluster: &Cluster) {
 fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> String {
     match (data_dir, written) {
         (None, None) => format!("kill {}", std::process::id()),
-        (Some(_), _) if up.which.data_dir.is_none() && up.which.kubeconfig.is_none() => "coracle down".into(),
         _ => super::down::command(data_dir, written.map(|written| written.context.as_str()), &up.which),
     }
 }
@@ -657,7 +662,11 @@ async fn reach(connection: &Connection, server: &str, kubectl: Option<(&Up, &Pat
         say_addresses(connection, connection::host_of(server), service).await?;
     }
     let Some((up, path, Written { context, current })) = kubectl else { return Ok(()) };
-    let named = up.which.kubeconfig.as_ref().map_or_else(String::new, |_| format!(" --kubeconfig {}", path.display()));
+    let named = up
+        .which
+        .kubeconfig
+        .as_ref()
+        .map_or_else(String::new, |_| format!(" --kubeconfig {}", program::shell_word(path)));
     match current {
         None => say(&format!("Use it: kubectl{named} get pods")),
         Some(current) => {

@@ -139,7 +139,9 @@ pub(in crate::command) fn command(data_dir: Option<&Path>, context: Option<&str>
         Some(directory) => Some(("--data-dir", text(directory))),
         None => context.map(|context| ("--context", context.to_owned())),
     };
-    let options = cluster.into_iter().chain(which.kubeconfig.as_deref().map(|file| ("--kubeconfig", text(file))));
+    // The user may paste the command under another `$KUBECONFIG`, where this context is another cluster.
+    let file = kubeconfig::chosen(which.kubeconfig.as_deref());
+    let options = cluster.into_iter().chain(file.map(|file| ("--kubeconfig", text(&file))));
     options.fold("coracle down".to_owned(), |command, (name, value)| {
         format!("{command} {name} {}", coracle::program::shell_word(value.as_ref()))
     })
