@@ -187,6 +187,23 @@ fn an_ignored_name_may_contain_a_colon() {
 }
 
 #[test]
+fn an_ignored_field_may_differ_after_a_fault() {
+    let passes = |ignored: &str| {
+        let counts_keys = search(async |map, client| {
+            if map.data.is_some() {
+                return Ok(());
+            }
+            create(&client, json!({"metadata": {"generateName": "key-"}})).await?;
+            let keys = Api::<Secret>::default_namespaced(client.clone()).list(&ListParams::default()).await?;
+            patch(client, &map, json!({"data": {"keys": keys.items.len().to_string()}})).await
+        });
+        counts_keys.ignore("secrets").ignore(ignored).run().is_ok()
+    };
+    assert_eq!(["configmap/a:data.keys", "configmaps:data"].map(passes), [true; 2]);
+    assert_eq!(["configmap/b:data.keys", "configmap/a:data.key"].map(passes), [false; 2]);
+}
+
+#[test]
 fn a_search_that_could_prove_nothing_is_refused() {
     let refusal = |search: Search| search.run().unwrap_err().to_string();
     assert!(refusal(search(async |_, _| Ok(()))).contains("writes nothing"));
