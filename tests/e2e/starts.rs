@@ -25,6 +25,7 @@ tests! {
     a_pasted_stop_command_does_not_depend_on_the_environment_of_the_start: [],
     the_suggested_kubectl_command_quotes_its_kubeconfig: [],
     a_data_directory_whose_path_is_not_utf_8_is_refused_before_it_is_made: [],
+    a_backup_is_not_restored_to_a_path_that_up_would_refuse: [],
     down_does_not_stop_the_machine_of_a_copied_kubeconfig: [Namespaces],
     down_deletes_no_data_of_another_running_cluster: [],
     down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one: [],
@@ -179,21 +180,21 @@ fn stop_command(cluster: &Cluster) -> String {
     })
 }
 
-/// Starts `up` under its own `$KUBECONFIG`. The shell drops the harness's `--kubeconfig` and `--data-dir`.
-fn up_in_a_shell(options: &str) -> Cluster {
+/// Starts `up` under its own `$KUBECONFIG`; an empty one means `~/.kube/config`. The shell drops the harness's `--kubeconfig` and `--data-dir`.
+fn up_in_a_shell(kubeconfig: &str, options: &str) -> Cluster {
     let (mut cluster, mut shell) = (Cluster::elsewhere(), Command::new("sh"));
     let script = format!("exec \"$0\" up --unattended --nodes 0 --listen {}:0 {options}", cluster.ip());
     shell.args(["-c", &format!("{script} --docker off --host-network off")]);
     shell.arg(program(cluster.directory()).get_program()).current_dir(cluster.directory());
-    shell.env("HOME", cluster.directory()).env("KUBECONFIG", cluster.kubeconfig()).env_remove("XDG_DATA_HOME");
+    shell.env("HOME", cluster.directory()).env("KUBECONFIG", kubeconfig).env_remove("XDG_DATA_HOME");
     cluster.begin(shell, &[]);
     cluster
 }
 
 fn a_pasted_stop_command_does_not_depend_on_the_environment_of_the_start() {
     let mut main = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
-    for options in ["--memory", ""] {
-        let mut second = up_in_a_shell(options);
+    for (kubeconfig, options) in [("own", "--memory"), ("own", ""), ("", "--memory"), ("", "")] {
+        let mut second = up_in_a_shell(kubeconfig, options);
         let command = stop_command(&second);
         main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>()).ok();
         assert!(main.has_ended().is_none() && second.ended().success(), "{command}");
@@ -201,15 +202,25 @@ fn a_pasted_stop_command_does_not_depend_on_the_environment_of_the_start() {
 }
 
 fn the_suggested_kubectl_command_quotes_its_kubeconfig() {
-    let cluster = up_in_a_shell("--memory --kubeconfig 'my file'");
+    let cluster = up_in_a_shell("", "--memory --kubeconfig 'my file'");
     stop_command(&cluster);
     assert!(cluster.output().contains("Use it: kubectl --kubeconfig 'my file' get pods"), "{}", cluster.output());
 }
 
 fn a_data_directory_whose_path_is_not_utf_8_is_refused_before_it_is_made() {
-    let mut cluster = up_in_a_shell(r"--data-dir $(printf 'caf\351')");
+    let mut cluster = up_in_a_shell("", r"--data-dir $(printf 'caf\351')");
     assert_eq!(cluster.ended().code(), Some(1), "{}", cluster.output());
     assert!(!cluster.directory().join(OsStr::from_bytes(b"caf\xe9")).exists());
+}
+
+fn a_backup_is_not_restored_to_a_path_that_up_would_refuse() {
+    let cluster = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    cluster.coracle(&["snapshot", "save", "backup"]).ok();
+    let (directory, mut restore) =
+        (cluster.directory().join(OsStr::from_bytes(b"caf\xe9")), program(cluster.directory()));
+    restore.args(["snapshot", "restore", "backup", "--data-dir"]).arg(&directory).current_dir(cluster.directory());
+    let output = restore.output().expect("the program starts");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("is not UTF-8") && !directory.exists(), "{output:?}");
 }
 
 fn down_does_not_stop_the_machine_of_a_copied_kubeconfig() {

@@ -45,6 +45,16 @@ pub(crate) fn default_data_dir() -> Result<PathBuf> {
     Ok(folder.join("coracle"))
 }
 
+/// Refuses a data directory whose path is not UTF-8, because the kubeconfig and the volumes record that path as text.
+pub(crate) fn check_data_dir(directory: &Path) -> Result<()> {
+    if let Ok(directory) = std::path::absolute(directory)
+        && directory.to_str().is_none()
+    {
+        bail!("the path {} is not UTF-8; name another directory with --data-dir", directory.display());
+    }
+    Ok(())
+}
+
 /// Where the keys to new data directories are kept: not with the data.
 pub(crate) fn key_dir() -> Option<PathBuf> {
     let of_root =

@@ -121,18 +121,13 @@ impl Context {
 
 /// The file: the one that was named, the first of $KUBECONFIG, or ~/.kube/config; under `sudo` that of its caller.
 pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
-    match chosen(named) {
+    let first = |paths| std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty());
+    match named.map(Path::to_owned).or_else(|| std::env::var_os("KUBECONFIG").and_then(first)) {
         Some(path) => Ok(path),
         None => Ok(caller::home()
             .context("this user has no home directory; name a file with --kubeconfig")?
             .join(".kube/config")),
     }
-}
-
-/// The kubeconfig that `--kubeconfig` or else `$KUBECONFIG` names.
-pub(crate) fn chosen(named: Option<&Path>) -> Option<PathBuf> {
-    let first = |paths| std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty());
-    named.map(Path::to_owned).or_else(|| std::env::var_os("KUBECONFIG").and_then(first))
 }
 
 /// How to reach a cluster.

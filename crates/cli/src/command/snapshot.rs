@@ -91,6 +91,7 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
 }
 
 fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
+    connection::check_data_dir(data_dir)?;
     let summary = coracle::restore_backup(file, &opened_by(key)?, data_dir, connection::key_dir().as_deref())?;
     let BackupSummary { revision, saved_at, .. } = &summary;
     say(&format!("{} holds the cluster as it was at {saved_at}, revision {revision}.", data_dir.display()));

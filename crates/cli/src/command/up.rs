@@ -71,12 +71,7 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
         (Some(directory), _) => Some(directory.clone()),
         (None, _) => Some(connection::default_data_dir()?),
     };
-    // The kubeconfig and the PersistentVolumes record this path as text.
-    if let Some(Ok(directory)) = data_dir.as_ref().map(std::path::absolute)
-        && directory.to_str().is_none()
-    {
-        bail!("the path {} is not UTF-8; name another directory with --data-dir", directory.display());
-    }
+    data_dir.as_deref().map_or(Ok(()), connection::check_data_dir)?;
     if let Some(directory) = &data_dir
         && let Some((_, connection)) = server_file::running(directory).await?
     {
@@ -486,9 +481,10 @@ fn say_network(up: &Up, cluster: &Cluster) {
 
 /// The command that stops this process, and no other cluster of the machine.
 fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> String {
+    let file = kubeconfig::path(up.which.kubeconfig.as_deref()).ok();
     match (data_dir, written) {
         (None, None) => format!("kill {}", std::process::id()),
-        _ => super::down::command(data_dir, written.map(|written| written.context.as_str()), &up.which),
+        _ => super::down::command(data_dir, written.map(|written| written.context.as_str()), file.as_deref()),
     }
 }
 

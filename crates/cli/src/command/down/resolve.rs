@@ -6,7 +6,7 @@ use std::path::{self, Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::args::{Down, Which};
+use crate::args::Down;
 use crate::kubeconfig::{self, Context, Entry, Owner};
 use crate::terminal::note;
 use crate::{connection, server_file};
@@ -45,7 +45,7 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
             Some(context) => of_context(context)?,
             None => Target::default(),
         };
-        only_running(first, &contexts, &down.which)?
+        only_running(first, &contexts, kubeconfig)?
     };
     match &target.data_dir {
         _ if !down.delete_data => {}
@@ -66,13 +66,14 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
 }
 
 /// The one running cluster among `first` and the contexts; `first` if none runs.
-fn only_running(first: Target, contexts: &[Context], which: &Which) -> Result<Target> {
+fn only_running(first: Target, contexts: &[Context], kubeconfig: &Path) -> Result<Target> {
     // The error of a context says that its cluster is not on this machine.
     let others = contexts.iter().filter_map(|context| of_context(context).ok());
     let others = others.filter(|other| other.context != first.context);
     let running: Vec<Target> = others.chain([first.clone()]).filter(|target| target.running.is_some()).collect();
     if running.len() > 1 {
-        let command = |target: &Target| command(target.data_dir.as_deref(), target.context.as_deref(), which);
+        let command =
+            |target: &Target| command(target.data_dir.as_deref(), target.context.as_deref(), Some(kubeconfig));
         let commands: Vec<String> = running.iter().map(|target| format!("`{}`", command(target))).collect();
         bail!("{} clusters run on this machine, so nothing was done; run {}", running.len(), commands.join(" or "));
     }
@@ -133,15 +134,14 @@ fn is_same(one: &Path, other: &Path) -> bool {
 }
 
 /// The command that stops exactly one cluster: that of a data directory, or else that of a context.
-pub(in crate::command) fn command(data_dir: Option<&Path>, context: Option<&str>, which: &Which) -> String {
+pub(in crate::command) fn command(data_dir: Option<&Path>, context: Option<&str>, kubeconfig: Option<&Path>) -> String {
     let text = |path: &Path| path::absolute(path).as_deref().unwrap_or(path).to_string_lossy().into_owned();
     let cluster = match data_dir {
         Some(directory) => Some(("--data-dir", text(directory))),
         None => context.map(|context| ("--context", context.to_owned())),
     };
     // The user may paste the command under another `$KUBECONFIG`, where this context is another cluster.
-    let file = kubeconfig::chosen(which.kubeconfig.as_deref());
-    let options = cluster.into_iter().chain(file.map(|file| ("--kubeconfig", text(&file))));
+    let options = cluster.into_iter().chain(kubeconfig.map(|file| ("--kubeconfig", text(file))));
     options.fold("coracle down".to_owned(), |command, (name, value)| {
         format!("{command} {name} {}", coracle::program::shell_word(value.as_ref()))
     })
