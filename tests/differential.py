@@ -29,7 +29,9 @@ KNOWN = {
     r"Coracle 422.*Coracle: .*(must be of type (integer,)?string: \\\"|Unsupported value: -?\d)": "Coracle checks types and enums more strictly",
     r"^definition.*int-or-string.*Kubernetes: .*default.*must be of type": "beside x-kubernetes-int-or-string, Coracle ignores `type` also for a default",
     r"^apply.*preserve-unknown.*Coracle: .*field not declared": "below a node that preserves unknown fields, Kubernetes prunes where Coracle refuses",
-    r"^apply.*(fieldManager[^\n]*(\{\}|\[\]).*before:|before:.*Kubernetes: [^\n]*null)": "an apply that empties a map or a list leaves null in 1.34, but not in 1.36",
+    r"^apply.*(fieldManager[^\n]*(\{\}|\[\]).*before:|before:.*Kubernetes: [^\n]*null)": "an apply that empties a map or a list leaves null in 1.34, but not in 1.36.0",
+    r'^apply.*"default": [\[{].*before:.*Coracle: \{"content": [^\n]*": (\{\}|\[\])[^\n]*"generation"':
+        "1.34 replaces the null of an emptied map or list with its default: findings/kube-apiserver-emptied-maps.sh",
     r'(other owners|Kubernetes 500).*"items": \{"x-kubernetes-preserve-unknown-fields": true\}, "x-kubernetes-list-type": "set"':
         "Coracle manages a set with maps or lists of no type as one value; Kubernetes refuses its apply",
     r"^definition: Kubernetes 201.*Duplicate value": "Coracle checks a default's sets and map lists with the definition",
