@@ -43,6 +43,10 @@ KNOWN = {
     r'^definition: Kubernetes 201.*"type": "object", "format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
     r"Kubernetes 422, Coracle 20.*Kubernetes: [^\n]*\d\dt\d\d[^\n]*cannot parse": "Kubernetes stores a date-time in lower case, and then its rules cannot read it",
     r'other owners.*"items": \{"type": "array"[^\n]*"x-kubernetes-list-type": "set".*Kubernetes: [^\n]*"owners": \{\}': "Kubernetes drops all managers of an object with some sets of lists",
+    r'other owners.*"additionalProperties": \{"x-kubernetes-preserve-unknown-fields": true\}, "default": \{[^{}]*": null':
+        "both drop a null in a map's default, but Kubernetes records a manager for it",
+    r'^definition: Kubernetes 422, Coracle 201.*"type": "object", "items".*Kubernetes: [^\n]*\.items\.default':
+        "Kubernetes checks a default in the `items` of an object, which no value can get; Coracle does not",
 }
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
