@@ -30,8 +30,6 @@ KNOWN = {
     r"^definition.*int-or-string.*Kubernetes: .*default.*must be of type": "beside x-kubernetes-int-or-string, Coracle ignores `type` also for a default",
     r"^apply.*preserve-unknown.*Coracle: .*field not declared": "below a node that preserves unknown fields, Kubernetes prunes where Coracle refuses",
     r"^apply.*(fieldManager[^\n]*(\{\}|\[\]).*before:|before:.*Kubernetes: [^\n]*null)": "an apply that empties a map or a list leaves null in 1.34, but not in 1.36.0",
-    r'^apply.*"default": [\[{].*before:.*Coracle: \{"content": [^\n]*": (\{\}|\[\])[^\n]*"generation"':
-        "1.34 replaces the null of an emptied map or list with its default: findings/kube-apiserver-emptied-maps.sh",
     r'(other owners|Kubernetes 500).*"items": \{"x-kubernetes-preserve-unknown-fields": true\}, "x-kubernetes-list-type": "set"':
         "Coracle manages a set with maps or lists of no type as one value; Kubernetes refuses its apply",
     r"^definition: Kubernetes 201.*Duplicate value": "Coracle checks a default's sets and map lists with the definition",
@@ -43,10 +41,6 @@ KNOWN = {
     r'^definition: Kubernetes 201.*"type": "object", "format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
     r"Kubernetes 422, Coracle 20.*Kubernetes: [^\n]*\d\dt\d\d[^\n]*cannot parse": "Kubernetes stores a date-time in lower case, and then its rules cannot read it",
     r'other owners.*"items": \{"type": "array"[^\n]*"x-kubernetes-list-type": "set".*Kubernetes: [^\n]*"owners": \{\}': "Kubernetes drops all managers of an object with some sets of lists",
-    r'other owners.*"additionalProperties": \{"x-kubernetes-preserve-unknown-fields": true\}, "default": \{[^{}]*": null':
-        "both drop a null in a map's default, but Kubernetes records a manager for it",
-    r'^definition: Kubernetes 422, Coracle 201.*"type": "object", "items".*Kubernetes: [^\n]*\.items\.default':
-        "Kubernetes checks a default in the `items` of an object, which no value can get; Coracle does not",
 }
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
