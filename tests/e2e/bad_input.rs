@@ -1,14 +1,17 @@
 //! An invalid request is answered with the code, the reason and the message that Kubernetes gives, and changes nothing.
 
+use std::process::Command;
+
 use expect_test::{Expect, expect};
 use serde_json::json;
 
-use crate::harness::{Cluster, Embedded, Http, Token, User, panics_of_clusters};
+use crate::harness::{Cluster, Embedded, Http, Token, User, eventually, finish, panics_of_clusters};
 use crate::tests;
 
 tests! {
     bad_input_is_refused_in_kubernetes_words: [Kubectl],
     the_routes_of_administrators_and_the_commands_say_what_is_wrong: [],
+    curl_shows_a_refusal_that_needed_no_body: [Program("curl")],
 }
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -272,4 +275,40 @@ fn the_routes_of_administrators_and_the_commands_say_what_is_wrong() {
         assert!(said.contains(why), "{command}: {said}");
     }
     assert_eq!(std::fs::read(cluster.path("kept")).unwrap(), b"a passphrase for this test");
+}
+
+/// The body exceeds HTTP/2's windows, so curl still sends when the answer is ready.
+fn curl_shows_a_refusal_that_needed_no_body() {
+    const HTTPS: u16 = 20_443;
+    let cluster =
+        Embedded::with(|builder, ip| builder.ingress_http((ip, 20_080).into()).ingress_https((ip, HTTPS).into()));
+    cluster.write("large", &"#".repeat(4 << 20));
+    cluster.apply(
+        "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web}, spec: {rules: [{http: {paths: [
+            {path: /web, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}}]}}",
+    );
+    let curl = |arguments: &[&str], url: String| {
+        let mut curl = Command::new("curl");
+        curl.args(["--insecure", "--no-progress-meter", "--noproxy", "*"]).args(arguments).arg(url);
+        curl.current_dir(cluster.directory());
+        finish(curl)
+    };
+    let (api, ingress) = (cluster.address(), format!("{}:{HTTPS}", cluster.ip()));
+    eventually("the Ingress listens", || {
+        let ran = curl(&[], format!("https://{ingress}/web"));
+        if ran.stdout.contains("no Service") { Ok(()) } else { Err(ran) }
+    });
+    for (server, path, header, expected) in [
+        (&api, "/coracle/v1/apply", "X-Nothing: 1", r#""code":403"#),
+        (&api, CONFIG_MAPS, "X-Nothing: 1", r#""code":403"#),
+        (&api, CONFIG_MAPS, "Authorization: Bearer wrong", r#""code":401"#),
+        (&ingress, "/other", "X-Nothing: 1", "no Ingress has this host and path"),
+        (&ingress, "/web", "X-Nothing: 1", "there is no Service"),
+    ] {
+        for method in ["POST", "PUT", "PATCH", "DELETE"] {
+            let arguments = ["--request", method, "--header", header, "--data-binary", "@large"];
+            let shown = curl(&arguments, format!("https://{server}{path}")).ok();
+            assert!(shown.contains(expected), "{method} {path}: {shown}");
+        }
+    }
 }

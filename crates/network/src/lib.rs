@@ -28,8 +28,10 @@ mod testing;
 pub mod traffic;
 mod trust;
 pub mod tunnel;
+mod unread;
 
 pub use ending::Ending;
 pub use plane::{Api, DataPlane, Opens, Pods, Responding, Unanswered};
 pub use range::Range;
 pub use reporter::Reporter;
+pub use unread::{HandlerBody, discard_unread};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use coracle_network::discard_unread;
 use futures_util::FutureExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -145,8 +146,7 @@ async fn connection(
     let (movement, stall) = (Arc::new(Movement::default()), server.access.requests.limits().stall);
     let outside = Outside { movement: Arc::clone(&movement), from: from.ip() };
     let own = Arc::clone(server);
-    let service = hyper::service::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-        let mut request = request.map(Body::new);
+    let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(outside.clone());
         if let Some((user, credential)) = &user {
             request.extensions_mut().insert(credential.clone());
@@ -155,9 +155,9 @@ async fn connection(
         if let Some(reserved) = &reserved {
             request.extensions_mut().insert(Arc::clone(reserved));
         }
-        let (is_head, answer) = (request.method() == http::Method::HEAD, super::respond(Arc::clone(&own), request));
+        let (is_head, own) = (request.method() == http::Method::HEAD, Arc::clone(&own));
         // The box keeps hyper from copying the large future. With HTTP/2, hyper would send a body for HEAD.
-        Box::pin(answer)
+        discard_unread(request, |request| Box::pin(super::respond(own, request.map(Body::new))))
             .map(move |response| Ok::<_, Infallible>(if is_head { response.map(|_| Body::empty()) } else { response }))
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());

@@ -19,8 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use super::Shared;
 use super::proxy::{Client, Switched};
-use crate::Ending;
-use crate::accept;
+use crate::{Ending, accept, discard_unread};
 
 /// How many connections each socket has at a time; more wait in the operating system's queue.
 const CONNECTIONS_MAX: usize = 4096;
@@ -76,12 +75,12 @@ async fn requests(
     let switched = Switched { running: TaskTracker::new(), closed: closed.clone() };
     let service = service_fn(|request: http::Request<Incoming>| {
         let (shared, switched) = (Arc::clone(shared), switched.clone());
-        async move {
+        discard_unread(request, move |request| async move {
             let routes = shared.routes();
             let request = request.map(|body| Box::pin(Ending::new(body).map_err(Into::into)) as HttpBody);
             let response = shared.proxy.respond(&routes, client, &switched, request).await;
             Ok::<_, Infallible>(response.map(Ending::new))
-        }
+        })
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
