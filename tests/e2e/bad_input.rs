@@ -302,6 +302,8 @@ fn curl_shows_a_refusal_that_needed_no_body() {
         (&api, "/coracle/v1/apply", "X-Nothing: 1", r#""code":403"#),
         (&api, CONFIG_MAPS, "X-Nothing: 1", r#""code":403"#),
         (&api, CONFIG_MAPS, "Authorization: Bearer wrong", r#""code":401"#),
+        (&api, CONFIG_MAPS, "Expect: 100-continue", r#""code":403"#),
+        (&api, CONFIG_MAPS, "Transfer-Encoding: chunked", r#""code":403"#),
         (&ingress, "/other", "X-Nothing: 1", "no Ingress has this host and path"),
         (&ingress, "/web", "X-Nothing: 1", "there is no Service"),
     ] {

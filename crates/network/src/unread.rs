@@ -5,10 +5,10 @@
 //! So the server receives the rest of the body before it answers.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use http::{Request, header};
+use http::{HeaderValue, Request, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
@@ -18,19 +18,17 @@ const DISCARD_MAX: Duration = Duration::from_secs(5);
 
 /// Calls a handler. If the handler has dropped the request's body, its answer waits for the rest, five seconds at most.
 ///
-/// Only a body with a declared length counts, because a gRPC client may wait for the answer before it ends its body.
-/// A client that sends `Expect` waits for the answer too.
+/// The answer does not wait for a client that may wait for it: one of gRPC, or one that expects `100 Continue` and has got none.
 pub fn discard_unread<B, F, H>(request: Request<B>, handler: H) -> impl Future<Output = F::Output> + use<B, F, H>
 where
     B: Body + Unpin,
     F: Future,
     H: FnOnce(Request<HandlerBody<B>>) -> F,
 {
-    let is_coming = !request.body().is_end_stream()
-        && request.body().size_hint().exact().is_some()
-        && !request.headers().contains_key(header::EXPECT);
-    let (back, dropped) = is_coming.then(oneshot::channel).unzip();
-    let answer = handler(request.map(|body| HandlerBody { body: Some(body), back }));
+    let (back, dropped) = (!request.body().is_end_stream() && !is_grpc(&request)).then(oneshot::channel).unzip();
+    // With HTTP/2 hyper never sends `100 Continue`, and clients begin without it.
+    let is_coming = request.version() != Version::HTTP_11 || !request.headers().contains_key(header::EXPECT);
+    let answer = handler(request.map(|body| HandlerBody { body: Some(body), back, is_coming }));
     async move {
         let answer = answer.await;
         if let Some(mut body) = dropped.and_then(|mut dropped| dropped.try_recv().ok()) {
@@ -41,12 +39,21 @@ where
     }
 }
 
+/// Whether a request is gRPC, which exists only over HTTP/2. gRPC-Web has another content type.
+pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
+    let kind = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+    let rest = kind.and_then(|kind| kind.strip_prefix(b"application/grpc"));
+    request.version() == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
+}
+
 /// The body that [`discard_unread`] gives to its handler. A drop returns the unread rest.
 #[derive(Debug)]
 pub struct HandlerBody<B: Body> {
     /// Present until the drop.
     body: Option<B>,
     back: Option<oneshot::Sender<B>>,
+    /// Whether the client sends now. The first read makes hyper send `100 Continue`.
+    is_coming: bool,
 }
 
 impl<B: Body + Unpin> Body for HandlerBody<B> {
@@ -54,7 +61,10 @@ impl<B: Body + Unpin> Body for HandlerBody<B> {
     type Error = B::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
-        self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
+        self.is_coming = true;
+        let frame = ready!(self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx)));
+        self.is_coming = matches!(frame, Some(Ok(_)));
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -68,7 +78,7 @@ impl<B: Body + Unpin> Body for HandlerBody<B> {
 
 impl<B: Body> Drop for HandlerBody<B> {
     fn drop(&mut self) {
-        if let (Some(back), Some(body)) = (self.back.take(), self.body.take().filter(|body| !body.is_end_stream())) {
+        if let (true, Some(back), Some(body)) = (self.is_coming, self.back.take(), self.body.take()) {
             let _ = back.send(body);
         }
     }
@@ -77,61 +87,44 @@ impl<B: Body> Drop for HandlerBody<B> {
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-    use std::future::ready;
+    use std::future;
 
-    use bytes::Bytes;
-    use tokio::time::{Instant, Sleep, sleep};
+    use axum::body::Body;
+    use futures_util::{FutureExt as _, stream};
+    use tokio::time::{Instant, sleep};
 
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// A body that ends after a time.
-    struct Late(Pin<Box<Sleep>>, SizeHint);
+    type Handler<T> = fn(HandlerBody<Body>) -> T;
 
-    impl Body for Late {
-        type Data = Bytes;
-        type Error = Infallible;
-
-        fn poll_frame(
-            mut self: Pin<&mut Self>,
-            cx: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            self.0.as_mut().poll(cx).map(|()| None)
-        }
-
-        fn size_hint(&self) -> SizeHint {
-            self.1
-        }
-    }
-
-    fn upload(takes: Duration) -> Request<Late> {
-        Request::new(Late(Box::pin(sleep(takes)), SizeHint::with_exact(1)))
-    }
-
-    async fn delay<T>(request: Request<Late>, handler: fn(Request<HandlerBody<Late>>) -> T) -> Duration {
+    /// How long the answer waits beside an upload that takes this time.
+    async fn delay<T>(head: http::request::Builder, takes: Duration, handler: Handler<T>) -> Duration {
+        let body = Body::from_stream(stream::once(sleep(takes).map(|()| Ok::<_, Infallible>("x"))));
         let began = Instant::now();
-        discard_unread(request, |request| ready(handler(request))).await;
+        discard_unread(head.body(body).unwrap(), |request| future::ready(handler(request.into_body()))).await;
         began.elapsed()
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_waits_for_a_dropped_body_but_not_beyond_the_bound() {
-        assert_eq!(delay(upload(SECOND), drop).await, SECOND);
-        assert_eq!(delay(upload(10 * DISCARD_MAX), drop).await, DISCARD_MAX);
+        assert_eq!(delay(Request::post("/"), SECOND, drop).await, SECOND);
+        assert_eq!(delay(Request::post("/"), 10 * DISCARD_MAX, drop).await, DISCARD_MAX);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_does_not_wait_for_a_client_that_may_wait_for_it() {
-        let mut expecting = upload(SECOND);
-        expecting.headers_mut().insert(header::EXPECT, header::HeaderValue::from_static("100-continue"));
-        assert_eq!(delay(expecting, drop).await, Duration::ZERO);
-        let streaming = upload(SECOND).map(|body| Late(body.0, SizeHint::default()));
-        assert_eq!(delay(streaming, drop).await, Duration::ZERO);
+    async fn an_answer_waits_for_a_client_with_expect_only_if_that_client_sends() {
+        let expecting = || Request::post("/").header("expect", "100-continue");
+        assert_eq!(delay(expecting(), SECOND, drop).await, Duration::ZERO);
+        assert_eq!(delay(expecting(), SECOND, |mut body| body.frame().now_or_never()).await, SECOND);
+        assert_eq!(delay(expecting().version(Version::HTTP_2), SECOND, drop).await, SECOND);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_does_not_wait_for_a_body_that_the_handler_keeps() {
-        assert_eq!(delay(upload(SECOND), Request::into_body).await, Duration::ZERO);
+    async fn an_answer_waits_neither_for_grpc_nor_for_a_body_that_the_handler_keeps() {
+        let call = Request::post("/").version(Version::HTTP_2).header("content-type", "application/grpc");
+        assert_eq!(delay(call, SECOND, drop).await, Duration::ZERO);
+        assert_eq!(delay(Request::post("/"), SECOND, |body| body).await, Duration::ZERO);
     }
 }

@@ -13,6 +13,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, Full};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -24,9 +25,12 @@ use crate::DataPlane;
 use crate::dialer::{self, Place, Protocol, ServicePort, Taken, Via};
 use crate::traffic::Open;
 use crate::tunnel::proxy::{both_upgraded, drop_hop_by_hop, join_cookies, upgrade_of};
+use crate::unread::is_grpc;
 
 /// How long a request may make no progress before its answer begins.
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
+/// The longest body that the proxy receives before it asks a backend: one frame of HTTP/2.
+const BUFFERED_BYTES_MAX: u64 = 16 << 10;
 /// The values of `appProtocol` that mean HTTP/2 without TLS.
 const HTTP2_PROTOCOLS: [&str; 4] = ["kubernetes.io/h2c", "h2c", "http2", "grpc"];
 
@@ -107,6 +111,7 @@ impl Proxy {
         let theirs = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
         let is_http2 = upgrade.is_none() && (speaks_http2 || target.options.is_http2 || is_grpc(&request));
         let backend = Backend { to, is_http2, is_upgrade: upgrade.is_some() };
+        buffer_short(&mut request).await?;
         let (mut answer, open) = self.exchange(&backend, forwarded(request, client, &host, upgrade)?).await?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             let ours = hyper::upgrade::on(&mut answer);
@@ -200,8 +205,8 @@ impl Body for Counted {
     }
 }
 
-fn whole(text: String) -> HttpBody {
-    Box::pin(Full::new(Bytes::from(text)).map_err(|never| match never {}))
+fn whole(bytes: impl Into<Bytes>) -> HttpBody {
+    Box::pin(Full::new(bytes.into()).map_err(|never| match never {}))
 }
 
 fn plain(code: StatusCode, why: &str) -> Response<HttpBody> {
@@ -223,11 +228,25 @@ fn invalid_host() -> Refusal {
     (StatusCode::BAD_REQUEST, "invalid Host header".into())
 }
 
-/// gRPC exists only over HTTP/2, so its backend needs no setting. gRPC-Web has another content type.
-fn is_grpc<B>(request: &Request<B>) -> bool {
-    let kind = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
-    let rest = kind.and_then(|kind| kind.strip_prefix(b"application/grpc"));
-    request.version() == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
+/// Receives a short body of HTTP/2 whole. A backend might answer before its end, and curl 7.88.1 would lose that answer.
+async fn buffer_short(request: &mut Request<HttpBody>) -> Result<(), Refusal> {
+    let is_short = matches!(request.body().size_hint().exact(), Some(1..=BUFFERED_BYTES_MAX));
+    if request.version() != Version::HTTP_2 || !is_short {
+        return Ok(());
+    }
+    let (mut bytes, mut trailers) = (Vec::new(), None);
+    while let Some(frame) = timeout(ANSWER_WAIT, request.body_mut().frame()).await.map_err(|_| silent())? {
+        let frame = frame.map_err(|error| (StatusCode::BAD_REQUEST, format!("the request's body fails: {error}")))?;
+        match frame.into_data() {
+            Ok(piece) => bytes.extend_from_slice(&piece),
+            Err(frame) => trailers = frame.into_trailers().ok(),
+        }
+    }
+    *request.body_mut() = match trailers {
+        Some(trailers) => Box::pin(whole(bytes).with_trailers(std::future::ready(Some(Ok(trailers))))),
+        None => whole(bytes),
+    };
+    Ok(())
 }
 
 fn accepts_trailers(headers: &HeaderMap) -> bool {

@@ -52,7 +52,7 @@ impl Runtime for Pod {
     }
 
     fn responder(&self, _spec: &StreamSpec) -> Option<Responder> {
-        let responder: Responder = Box::new(|_| Box::pin(async { Response::new(whole("no connection".into())) }));
+        let responder: Responder = Box::new(|_| Box::pin(async { Response::new(whole("no connection")) }));
         self.is_guest.then_some(responder)
     }
 
@@ -166,7 +166,7 @@ async fn only_a_request_that_is_safe_to_repeat_goes_again_when_a_kept_connection
     assert_eq!(site.send(Request::get("/close")).await, "200 connection 2, HTTP/1.1, 0 bytes");
     assert!(site.send(Request::post("/close")).await.starts_with("502"));
     site.send(Request::get("/")).await;
-    assert!(site.ask("192.0.2.1", Request::put("/close"), whole("x".into())).await.starts_with("502"));
+    assert!(site.ask("192.0.2.1", Request::put("/close"), whole("x")).await.starts_with("502"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -208,6 +208,40 @@ async fn an_upload_goes_on_while_bytes_flow_and_ends_after_a_silent_minute() {
     let flowing = site.ask("192.0.2.1", Request::put("/"), slow(std::iter::repeat_n(50, 10))).await;
     assert_eq!(flowing, "200 connection 1, HTTP/1.1, 10 bytes");
     assert!(site.ask("192.0.2.1", Request::put("/"), slow([1, 70].into_iter())).await.starts_with("504"));
+}
+
+/// A body that declares its length.
+struct Declared(u64, HttpBody);
+
+impl Body for Declared {
+    type Data = Bytes;
+    type Error = <HttpBody as Body>::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        self.1.as_mut().poll_frame(cx)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.0)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_short_body_of_http2_has_arrived_before_a_backend_can_answer() {
+    let post = |version| Request::post("/").version(version);
+    let reading = Site::new().ask("192.0.2.1", post(Version::HTTP_2), Box::pin(Declared(2, slow(1..3)))).await;
+    assert_eq!(reading, "200 connection 1, HTTP/1.1, 2 bytes");
+    let hasty = Site::with(Pod { is_guest: true, ..Pod::default() }, json!({}), &[]);
+    for (version, length, pause, expected) in [
+        (Version::HTTP_2, 1, 3, ("200", 3)),
+        (Version::HTTP_2, 1, 70, ("504", 60)),
+        (Version::HTTP_2, BUFFERED_BYTES_MAX + 1, 3, ("200", 0)),
+        (Version::HTTP_11, 1, 3, ("200", 0)),
+    ] {
+        let (began, body) = (tokio::time::Instant::now(), Declared(length, slow([pause].into_iter())));
+        let answer = hasty.ask("192.0.2.1", post(version), Box::pin(body)).await;
+        assert_eq!((&answer[..3], began.elapsed().as_secs()), expected, "{version:?}, {length} bytes");
+    }
 }
 
 #[tokio::test(start_paused = true)]
