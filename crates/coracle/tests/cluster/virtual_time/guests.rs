@@ -105,7 +105,8 @@ async fn a_guest_that_spins_takes_time_and_can_be_ended() {
     let probe = json!({"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 3});
     let limits = json!({"limits": {"cpu": "100m"}});
     apply(&cluster, "spin", "Always", json!({"livenessProbe": probe, "resources": limits})).await;
-    assert_eq!(restarts_after(&cluster, "spin", 2).await, 0);
+    cluster.wait_for("pod/spin", "phase=Running", Duration::from_secs(3)).await.unwrap();
+    assert_eq!(status(&cluster, "spin").await["restartCount"], 0);
     assert_eq!(restarts_after(&cluster, "spin", 3).await, 1);
     let gone = Request::new(Method::Delete, "/api/v1/namespaces/default/pods/spin", UserInfo::default());
     assert!(cluster.request(gone).await.is_success());
