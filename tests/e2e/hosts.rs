@@ -335,7 +335,9 @@ fn a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing() {
 
 fn pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again() {
     let machines = Machines::up();
-    let manifest = format!("{CONFIG_MAP}\n---\n{DEPLOYMENT}");
+    // Pods that stop at once would hide a node that does not wait for them.
+    let manifest =
+        format!("{CONFIG_MAP}\n---\n{DEPLOYMENT}        lifecycle: {{preStop: {{sleep: {{seconds: 2}}}}}}\n");
     machines.on(0, |member| member.apply(&manifest));
     let ready = |asked: usize| {
         let deployment = machines.json(asked, "deployment/express-api-deployment");

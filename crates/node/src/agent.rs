@@ -70,6 +70,7 @@ impl NodeAgent {
             pressure: BTreeSet::new(),
             objects,
             quiet: false,
+            is_returning: false,
             pulls: BTreeMap::new(),
             probes: BTreeMap::new(),
             requests: BTreeMap::new(),
@@ -109,7 +110,10 @@ impl NodeAgent {
         self.take(now, input, &mut out);
         let mut context = Context { now, shared: &mut self.shared, out: &mut out };
         self.pods.advance(&mut context);
-        self.node.advance(self.pods.is_clean(), &mut context);
+        self.node.advance(self.pods.is_clean(), || self.pods.is_deleting(), &mut context);
+        if std::mem::replace(&mut self.shared.is_returning, self.node.is_returning()) && !self.shared.is_returning {
+            self.pods.touch_all();
+        }
         if let Some(command) = self.images.advance(now.mono) {
             out.push(Output::Runtime(command));
         }

@@ -33,6 +33,8 @@ pub(crate) struct Shared {
     pub(crate) objects: Objects,
     /// No other input is waiting, so gathered status changes go out.
     pub(crate) quiet: bool,
+    /// The node waits for its deleted pods before it reports Ready.
+    pub(crate) is_returning: bool,
     pub(crate) addresses: Addresses,
     /// Pulls without an answer: bounded by the containers that wait for them.
     pub(crate) pulls: BTreeMap<PullId, Pull>,

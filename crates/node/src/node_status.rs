@@ -24,6 +24,9 @@ use crate::{NodeConfig, Output, reasons};
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
+/// How long a node that was silent waits for its deleted pods to end. Its other pods serve nobody meanwhile.
+const RETURN_WAIT: Duration = Duration::from_mins(1);
+
 /// How many container images a node publishes. A name has less than 512 bytes.
 const CONTAINER_IMAGES_MAX: usize = 128;
 
@@ -85,6 +88,9 @@ pub(crate) struct NodeReport {
     observed: BTreeMap<String, (String, Timestamp)>,
     /// The revision of the last answer. Earlier watch events are stale.
     revision: Revision,
+    /// The revision of the last watch event.
+    watched: Revision,
+    returning: Option<Returning>,
     /// How the runtimes are that are not always there.
     runtimes: BTreeMap<RuntimeKind, Result<String, String>>,
     /// The patch that brings the extended resources of `allocatable` in line with `capacity`, where clients advertise them.
@@ -98,7 +104,17 @@ pub(crate) struct NodeReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sent {
     Registration,
+    HeartbeatTime,
     Status { ready: bool },
+}
+
+/// The wait of a node whose Ready condition is `Unknown`. The control plane may have replaced its pods, and they must end first.
+#[derive(Debug)]
+struct Returning {
+    /// The revision of the agent's first write after the silence. A watch that has reached it has told of the earlier deletions.
+    revision: Revision,
+    deadline: Instant,
+    wakeup: Instant,
 }
 
 impl Default for NodeReport {
@@ -112,6 +128,8 @@ impl Default for NodeReport {
             retry: None,
             observed: BTreeMap::new(),
             revision: Revision::default(),
+            watched: Revision::default(),
+            returning: None,
             runtimes: BTreeMap::new(),
             advertised: BTreeMap::new(),
             has_new_metadata: false,
@@ -122,7 +140,17 @@ impl Default for NodeReport {
 
 impl NodeReport {
     pub(crate) fn next_wakeup(&self) -> Option<Instant> {
-        self.retry
+        let returning = self.returning.as_ref().filter(|_| self.in_flight.is_none());
+        self.retry.or(returning.map(|returning| returning.wakeup))
+    }
+
+    /// Whether the node waits for its deleted pods before it reports Ready.
+    pub(crate) fn is_returning(&self) -> bool {
+        self.returning.is_some()
+    }
+
+    fn is_observed(&self, kind: &str, status: &str) -> bool {
+        self.observed.get(kind).is_some_and(|(known, _)| known == status)
     }
 
     /// Says that the node starts.
@@ -198,8 +226,12 @@ impl NodeReport {
         self.retry = None;
     }
 
-    /// Sends pending changes, one request at a time.
-    pub(crate) fn advance(&mut self, ready: bool, context: &mut Context<'_>) {
+    /// Sends pending changes, one request at a time. `is_deleting` says whether a deleted pod has yet to end.
+    pub(crate) fn advance(&mut self, ready: bool, is_deleting: impl FnOnce() -> bool, context: &mut Context<'_>) {
+        let was_silent = self.is_observed(READY, "Unknown");
+        if !was_silent {
+            self.returning = None;
+        }
         if self.pressure != context.shared.pressure {
             self.pressure.clone_from(&context.shared.pressure);
             self.acknowledged = None;
@@ -214,8 +246,23 @@ impl NodeReport {
         match self.registration {
             Registration::Missing => self.register(context),
             Registration::Found => self.update_labels(context),
+            Registration::Done if was_silent => self.advance_return(ready, is_deleting, context),
             Registration::Done if self.acknowledged != Some(ready) => self.send_status(ready, context),
             Registration::Done => {}
+        }
+    }
+
+    fn advance_return(&mut self, ready: bool, is_deleting: impl FnOnce() -> bool, context: &mut Context<'_>) {
+        let Some(returning) = &mut self.returning else {
+            let condition = json!({"type": READY, "lastHeartbeatTime": context.now.wall.rfc3339()});
+            return self.patch_status(&json!({"conditions": [condition]}), Sent::HeartbeatTime, context);
+        };
+        let is_done = ready && self.watched >= returning.revision && !is_deleting();
+        returning.wakeup = if is_done { context.now.mono } else { returning.deadline };
+        // The events of pods follow the Node's, so only a tick shows that they have all come.
+        if returning.wakeup <= context.now.mono && context.shared.quiet {
+            self.returning = None;
+            self.send_status(ready, context);
         }
     }
 
@@ -257,15 +304,19 @@ impl NodeReport {
     }
 
     fn send_status(&mut self, ready: bool, context: &mut Context<'_>) {
+        let status = status(&context.shared.config, ready, self, context.now.wall);
+        self.patch_status(&status, Sent::Status { ready }, context);
+        self.say_transitions(ready, context);
+    }
+
+    fn patch_status(&mut self, status: &Value, sent: Sent, context: &mut Context<'_>) {
         let config = &context.shared.config;
-        let status = status(config, ready, self, context.now.wall);
         let path = format!("/api/v1/nodes/{}/status", config.name);
         let request = Request::new(Method::Patch, path, UserInfo::node(&config.name))
             .content_type("application/strategic-merge-patch+json")
             .json(json!({"status": status}));
         context.request(Purpose::NodeStatus, request);
-        self.in_flight = Some(Sent::Status { ready });
-        self.say_transitions(ready, context);
+        self.in_flight = Some(sent);
     }
 
     /// The type, the status and the words of each pressure condition.
@@ -291,7 +342,11 @@ impl NodeReport {
 
     /// The Node changed in the API.
     pub(crate) fn watch(&mut self, node: &Object, deleted: bool, context: &mut Context<'_>) {
-        if *node.key().name != *context.shared.config.name || node.revision() < self.revision {
+        if *node.key().name != *context.shared.config.name {
+            return;
+        }
+        self.watched = node.revision();
+        if node.revision() < self.revision {
             return;
         }
         self.revision = node.revision();
@@ -347,6 +402,15 @@ impl NodeReport {
                 if newest {
                     self.observe(&node);
                 }
+            }
+            (Sent::HeartbeatTime, 200..300) => {
+                let deadline = context.now.mono + RETURN_WAIT;
+                self.returning = Some(Returning { revision, deadline, wakeup: deadline });
+                if newest {
+                    self.observe(&node);
+                }
+                // The back-off stays, because the API server may still refuse the status.
+                return;
             }
             (Sent::Status { ready }, 200..300) => {
                 if newest {
@@ -463,12 +527,13 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
         };
         conditions.push(condition(CONTAINER_RUNTIME_UNHEALTHY, status, reason, &message));
     }
-    conditions.push(if ready {
-        condition(READY, "True", "KubeletReady", "kubelet is posting ready status")
-    } else {
+    if !ready {
         let message = "[container runtime status check may not have completed yet]";
-        condition(READY, "False", "KubeletNotReady", message)
-    });
+        conditions.push(condition(READY, "False", "KubeletNotReady", message));
+    } else if !report.is_observed(READY, "True") {
+        // A repeated `True` could overwrite an `Unknown` that the watch has not delivered yet.
+        conditions.push(condition(READY, "True", "KubeletReady", "kubelet is posting ready status"));
+    }
     let mut status = json!({
         "capacity": capacity,
         "allocatable": allocatable,

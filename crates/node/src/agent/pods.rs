@@ -118,6 +118,18 @@ impl Pods {
         self.compared && self.leftovers.is_empty()
     }
 
+    /// Whether a deleted pod has yet to end.
+    pub(super) fn is_deleting(&self) -> bool {
+        self.workers.values().any(|worker| worker.is_deleting())
+    }
+
+    /// Advances every pod.
+    pub(super) fn touch_all(&mut self) {
+        for uid in self.workers.keys() {
+            self.touched.insert(uid.clone());
+        }
+    }
+
     pub(super) fn has_running_container(&self) -> bool {
         self.workers.values().any(|worker| worker.has_running_container())
     }

@@ -15,6 +15,7 @@ mod refusals;
 mod resizing;
 mod restart_all;
 mod runtimes;
+mod silence;
 mod tokens;
 
 use std::time::Duration;

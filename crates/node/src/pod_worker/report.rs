@@ -132,6 +132,11 @@ impl Report {
 }
 
 impl PodWorker {
+    /// Whether the pod is deleted, and the agent has yet to stop it or to confirm that. A finalizer does not count.
+    pub(crate) fn is_deleting(&self) -> bool {
+        self.deleting && !self.report.deleted
+    }
+
     /// Sends all gathered changes in one patch, once no input waits and no request is in flight.
     pub(super) fn report(&mut self, context: &mut Context<'_>) {
         let now = context.now;
@@ -145,7 +150,9 @@ impl PodWorker {
         }
         self.report.due = None;
         // Without a readiness probe a kubelet reports `Running` and `Ready` in one status, and clients rely on that.
-        if self.step == Step::Running && self.containers.iter().any(Container::is_about_to_be_ready) {
+        let is_early = self.step == Step::Running && self.containers.iter().any(Container::is_about_to_be_ready);
+        // Until the Node is Ready, the node lifecycle controller would undo each report of a ready pod.
+        if is_early || (context.shared.is_returning && self.step != Step::Ended) {
             self.report.outdated = true;
             return;
         }

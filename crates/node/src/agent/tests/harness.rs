@@ -75,6 +75,8 @@ pub(super) struct Harness {
     /// Whether the runtime has ids of its own for containers.
     has_own_ids: bool,
     connected: bool,
+    /// The events that the watch has not delivered yet; `None`: it delivers each at once.
+    delayed: Option<VecDeque<Input>>,
     /// How many tokens were given, and why no more are.
     tokens: usize,
     token_refusal: Option<&'static str>,
@@ -157,6 +159,7 @@ impl Harness {
             sandboxes_wait: false,
             has_own_ids: false,
             connected: true,
+            delayed: None,
             tokens: 0,
             token_refusal: None,
             used: BTreeMap::new(),
@@ -222,6 +225,22 @@ impl Harness {
 
     pub(super) fn connected(&mut self, connected: bool) {
         self.connected = connected;
+    }
+
+    /// The watch falls behind, while the API server still answers.
+    pub(super) fn delay_watch(&mut self) {
+        self.delayed = Some(VecDeque::new());
+    }
+
+    pub(super) fn tell_next_event(&mut self) {
+        let event = self.delayed.as_mut().and_then(VecDeque::pop_front);
+        self.step(event.expect("the watch is behind"));
+    }
+
+    pub(super) fn resume_watch(&mut self) {
+        for event in self.delayed.take().into_iter().flatten() {
+            self.step(event);
+        }
     }
 
     pub(super) fn synced(&mut self) {
@@ -575,8 +594,15 @@ impl Harness {
         self.revision += 1;
         value["metadata"]["resourceVersion"] = json!(self.revision.to_string());
         self.objects.insert(key.clone(), value.clone());
-        let event = WatchEvent::Modified(object(&key, value));
-        self.step(Input::Watch { resource: key.resource, event });
+        self.tell(key.resource.clone(), WatchEvent::Modified(object(&key, value)));
+    }
+
+    fn tell(&mut self, resource: GroupResource, event: WatchEvent) {
+        let input = Input::Watch { resource, event };
+        match &mut self.delayed {
+            Some(delayed) => delayed.push_back(input),
+            None => self.step(input),
+        }
     }
 
     fn remove(&mut self, key: &ObjectKey) {
@@ -584,8 +610,7 @@ impl Harness {
         self.revision += 1;
         let mut value = value;
         value["metadata"]["resourceVersion"] = json!(self.revision.to_string());
-        let event = WatchEvent::Deleted(object(key, value));
-        self.step(Input::Watch { resource: key.resource.clone(), event });
+        self.tell(key.resource.clone(), WatchEvent::Deleted(object(key, value)));
     }
 
     fn serve(&mut self, request: &Request) -> Response {
@@ -621,7 +646,11 @@ impl Harness {
                 let patch = body["status"].as_object().cloned().unwrap_or_default();
                 let before = condition(&known["status"], "Ready");
                 for (field, value) in patch {
-                    known["status"][field] = value;
+                    if key.resource == NODES && field == "conditions" {
+                        merge_conditions(&mut known["status"][field], &value);
+                    } else {
+                        known["status"][field] = value;
+                    }
                 }
                 let ready = condition(&known["status"], "Ready");
                 if key.resource == PODS && ready != before && (ready == "True" || before == "True") {
@@ -761,6 +790,17 @@ impl Harness {
     #[track_caller]
     pub(super) fn check_status(&self, pod: &str, expected: Expect) {
         expected.assert_eq(&(serde_json::to_string_pretty(&self.status(pod)).unwrap() + "\n"));
+    }
+}
+
+/// Merges by type, as a strategic merge patch does.
+fn merge_conditions(stored: &mut Value, patch: &Value) {
+    let stored = stored.as_array_mut().unwrap();
+    for new in patch.as_array().unwrap() {
+        match stored.iter_mut().find(|old| old["type"] == new["type"]) {
+            Some(old) => old.as_object_mut().unwrap().extend(new.as_object().unwrap().clone()),
+            None => stored.push(new.clone()),
+        }
     }
 }
 
