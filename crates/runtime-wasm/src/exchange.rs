@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_runtime::HttpBody;
@@ -16,10 +17,13 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 use wasmtime_wasi_http::{Error, WasiBody};
 
 /// How much is read of a request's body that the guest leaves unread, so that the connection can go on: Go's own figure.
 const UNREAD_MAX: usize = 256 << 10;
+/// How long that rest may take. A client that never sends it would otherwise keep its connection.
+const UNREAD_WAIT: Duration = Duration::from_mins(1);
 
 /// The requests of one connection. The connection's own task updates them and closes the connection, so an observer of
 /// the close sees their final state.
@@ -195,19 +199,27 @@ impl Drop for Asked {
         let (Some(exchanges), Some(body)) = (self.exchanges.take(), self.body.take()) else { return };
         // Without one the runtime is going, and its connections with it.
         let Ok(handle) = Handle::try_current() else { return };
-        let mut rest = Asked { body: Some(body), exchanges: Some(exchanges) };
+        // The task must not hold an `Asked`. A runtime that shuts down drops each new task, and that drop would spawn the next.
         handle.spawn(async move {
-            let mut read = 0;
-            while read <= UNREAD_MAX {
-                match rest.frame().await {
-                    Some(Ok(frame)) => read += frame.data_ref().map_or(0, Bytes::len),
-                    Some(Err(_)) | None => break,
-                }
+            // If the rest is too long or too late, the connection ends with this request and does not count as drained.
+            if timeout(UNREAD_WAIT, discard(body)).await == Ok(true) {
+                exchanges.open.fetch_sub(1, Ordering::AcqRel);
             }
-            // Too much: the connection ends with this request, and its service hears of nothing that is drained.
-            drop(rest.exchanges.take());
         });
     }
+}
+
+/// Reads about [`UNREAD_MAX`] bytes at most. Returns whether the body has ended.
+async fn discard(mut body: Source) -> bool {
+    let mut read = 0;
+    while read <= UNREAD_MAX && !body.is_end_stream() {
+        match body.frame().await {
+            Some(Ok(frame)) => read += frame.data_ref().map_or(0, Bytes::len),
+            Some(Err(_)) => return false,
+            None => return true,
+        }
+    }
+    body.is_end_stream()
 }
 
 /// The body of a response.
@@ -262,7 +274,8 @@ mod tests {
     use hyper::server::conn::http1;
     use hyper::service::service_fn;
     use hyper_util::rt::TokioIo;
-    use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+    use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+    use tokio::time::Instant;
 
     use super::*;
     use crate::wakes::Noted;
@@ -339,5 +352,32 @@ mod tests {
             assert!(connection.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&task)))).is_pending());
             assert!(task.was_woken(), "nobody goes on after {answers:?} answers");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_closes_when_the_body_that_a_guest_left_unread_never_comes() {
+        let exchanges = Arc::<Exchanges>::default();
+        let service = service_fn(move |request: Request<Incoming>| {
+            drop(exchanges.request(Source::Connection(request.into_body())));
+            std::future::ready(Ok::<_, Infallible>(Response::new(String::from("hello"))))
+        });
+        let (mut client, server) = tokio::io::duplex(1024);
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(server), service));
+        client.write_all(b"POST / HTTP/1.1\r\nhost: web\r\ncontent-length: 10\r\n\r\n").await.unwrap();
+        let (began, mut answer) = (Instant::now(), String::new());
+        let closed = timeout(Duration::from_hours(1), client.read_to_string(&mut answer)).await;
+        assert!(closed.is_ok() && answer.ends_with("hello"), "{closed:?}: {answer}");
+        assert_eq!(began.elapsed().as_secs(), 60);
+    }
+
+    #[test]
+    fn a_runtime_shuts_down_while_it_waits_for_an_unread_body() {
+        let exchanges = Arc::<Exchanges>::default();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let body = http_body_util::StreamBody::new(futures_util::stream::pending());
+        runtime.block_on(async { drop(exchanges.request(Source::Caller(Box::pin(body)))) });
+        assert_eq!(Arc::strong_count(&exchanges), 2);
+        drop(runtime);
+        assert_eq!(Arc::strong_count(&exchanges), 1);
     }
 }

@@ -20,14 +20,14 @@ use tokio_util::task::TaskTracker;
 use super::path::normalize;
 use super::pool::{Lease, Pool, Stream};
 use super::routes::{Routes, Target, app_protocol};
-use super::upload::Upload;
+use super::upload::{Rest, Upload};
 use crate::DataPlane;
 use crate::dialer::{self, Place, Protocol, ServicePort, Taken, Via};
 use crate::traffic::Open;
 use crate::tunnel::proxy::{both_upgraded, drop_hop_by_hop, join_cookies, upgrade_of};
 use crate::unread::is_grpc;
 
-/// How long a request may make no progress before its answer begins.
+/// How long a request may make no progress before its answer begins, and after that answer has ended.
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
 /// The longest body that the proxy receives before it asks a backend: one frame of HTTP/2.
 const BUFFERED_BYTES_MAX: u64 = 16 << 10;
@@ -154,7 +154,8 @@ impl Proxy {
             let (lease, spare) = match taken {
                 Taken::Here(responder) => {
                     let answer = responder(Request::from_parts(head, Box::pin(upload.clone())));
-                    return Ok((upload.while_moving(ANSWER_WAIT, answer).await.ok_or_else(silent)?, (open, None)));
+                    let answer = upload.while_moving(ANSWER_WAIT, answer).await.ok_or_else(silent)?;
+                    return Ok((answer, (open, None, upload.into_rest(ANSWER_WAIT))));
                 }
                 Taken::Kept(lease) => (lease, Some(head.clone())),
                 Taken::Opened(stream, connection) => {
@@ -166,7 +167,8 @@ impl Proxy {
             let answer = Box::pin(self.pool.send(lease, &backend.to, request));
             let error = match upload.while_moving(ANSWER_WAIT, answer).await.ok_or_else(silent)? {
                 Ok((answer, stream)) => {
-                    return Ok((answer.map(|body| Box::pin(body.map_err(Into::into)) as HttpBody), (open, stream)));
+                    let answer = answer.map(|body| Box::pin(body.map_err(Into::into)) as HttpBody);
+                    return Ok((answer, (open, stream, upload.into_rest(ANSWER_WAIT))));
                 }
                 Err(error) => error,
             };
@@ -179,8 +181,8 @@ impl Proxy {
     }
 }
 
-/// Counts a request as open, for its Service and for its HTTP/2 connection.
-type Counts = (Open, Option<Stream>);
+/// Counts a request as open, for its Service, for its HTTP/2 connection and for its upload.
+type Counts = (Open, Option<Stream>, Rest);
 
 /// An answer's body. The request stays open until the body is dropped.
 struct Counted {

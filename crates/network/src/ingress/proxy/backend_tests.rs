@@ -30,7 +30,7 @@ struct Pod {
 impl Runtime for Pod {
     fn command(&self, _command: RuntimeCommand) {}
 
-    /// `/close` ends a connection that has had a request before, without an answer.
+    /// `/close` ends a connection that has had a request before, without an answer. `/early` answers before it reads the body.
     fn open(&self, spec: StreamSpec) -> Connecting {
         assert!(matches!(spec, StreamSpec::Port { port: 3000, from: None, .. }), "{spec:?}");
         let (number, requests) = (self.connections.fetch_add(1, Ordering::Relaxed) + 1, AtomicUsize::new(0));
@@ -38,6 +38,10 @@ impl Runtime for Pod {
             let closes = requests.fetch_add(1, Ordering::Relaxed) > 0 && request.uri().path() == "/close";
             async move {
                 let (head, body) = request.into_parts();
+                if head.uri.path() == "/early" {
+                    tokio::spawn(body.collect());
+                    return Ok(Response::new("early".to_owned()));
+                }
                 let length = body.collect().await.map_err(|_| "no body")?.to_bytes().len();
                 let upgrade = if head.headers.contains_key(header::UPGRADE) { ", upgrade" } else { "" };
                 let said = format!("connection {number}, {:?}, {length} bytes{upgrade}", head.version);
@@ -208,6 +212,18 @@ async fn an_upload_goes_on_while_bytes_flow_and_ends_after_a_silent_minute() {
     let flowing = site.ask("192.0.2.1", Request::put("/"), slow(std::iter::repeat_n(50, 10))).await;
     assert_eq!(flowing, "200 connection 1, HTTP/1.1, 10 bytes");
     assert!(site.ask("192.0.2.1", Request::put("/"), slow([1, 70].into_iter())).await.starts_with("504"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_that_outlasts_its_answer_ends_after_a_silent_minute_too() {
+    for annotations in [json!({}), json!({"nginx.ingress.kubernetes.io/backend-protocol": "GRPC"})] {
+        let (guard, dropped) = tokio::sync::oneshot::channel::<()>();
+        let body = slow([50, 50, 3600].into_iter().inspect(move |_| _ = &guard));
+        let (site, began) = (Site::with(Pod::default(), annotations.clone(), &[]), tokio::time::Instant::now());
+        assert_eq!(site.ask("192.0.2.1", Request::put("/early"), body).await, "200 early");
+        let _ = dropped.await;
+        assert_eq!(began.elapsed().as_secs(), 160, "{annotations}");
+    }
 }
 
 /// A body that declares its length.
