@@ -5,7 +5,8 @@
 use coracle_base::Timestamp;
 use serde_json::Value;
 
-use crate::typed::FromJson;
+use crate::typed::{FromJson, Pod};
+use crate::{Fields, Object};
 
 /// The key of the taint of a node whose condition `Ready` is false.
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -38,6 +39,12 @@ pub struct Toleration {
     pub seconds: Option<i64>,
 }
 
+/// The tolerations of a pod. This decodes no other field.
+pub fn tolerations_of(pod: &Object) -> Vec<Toleration> {
+    const TOLERATIONS: Fields = Fields::Only(&[("spec", Fields::Only(&[("tolerations", Fields::All)]))]);
+    Pod(&pod.fields(TOLERATIONS)).spec().tolerations().collect()
+}
+
 impl Taint {
     /// A taint with the effect `NoSchedule` and without a value.
     pub fn no_schedule(key: &str) -> Self {
@@ -47,6 +54,11 @@ impl Taint {
     /// Whether one of the tolerations matches this taint.
     pub fn is_tolerated(&self, tolerations: &[Toleration]) -> bool {
         tolerations.iter().any(|toleration| toleration.tolerates(self))
+    }
+
+    /// The least [`Toleration::seconds`] among the tolerations that match this taint; `None` if none of them has a limit.
+    pub fn toleration_seconds(&self, tolerations: &[Toleration]) -> Option<i64> {
+        tolerations.iter().filter(|one| one.tolerates(self)).filter_map(|one| one.seconds).min()
     }
 }
 

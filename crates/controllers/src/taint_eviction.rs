@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::taint::{Taint, Toleration};
-use coracle_api::typed::{Node, Pod, seconds};
-use coracle_api::{Fields, Object, ObjectKey};
+use coracle_api::taint::{Taint, Toleration, tolerations_of};
+use coracle_api::typed::{Node, seconds};
+use coracle_api::{Object, ObjectKey};
 use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::json;
@@ -44,7 +44,7 @@ impl Controller for TaintEvictionController {
         let node = read(context.view, &ObjectKey::new(NODES, "", &entry.pod.spec.node_name));
         let taints = node.iter().flat_map(|(_, value)| Node(value).spec().taints());
         let now = context.now.wall;
-        match deadline(&tolerations(&entry.object), taints, now) {
+        match deadline(&tolerations_of(&entry.object), taints, now) {
             None if self.waiting.remove(key) => vec![event(&entry.object, "Cancelling deletion of Pod")].into(),
             None => Outcome::default(),
             Some(at) if at <= now => {
@@ -69,11 +69,6 @@ fn bound_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
     if drives { vec![pod.key().clone()] } else { Vec::new() }
 }
 
-fn tolerations(pod: &Object) -> Vec<Toleration> {
-    const TOLERATIONS: Fields = Fields::Only(&[("spec", Fields::Only(&[("tolerations", Fields::All)]))]);
-    Pod(&pod.fields(TOLERATIONS)).spec().tolerations().collect()
-}
-
 /// Called for the node before and after a change, so that pods are woken when a taint comes and when it goes.
 fn pods_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
     // The body is searched, not decoded: the state before a change is in no cache.
@@ -91,12 +86,11 @@ const NO_EXECUTE: &[u8] = br#""effect":"NoExecute""#;
 fn deadline(tolerations: &[Toleration], taints: impl Iterator<Item = Taint>, now: Timestamp) -> Option<Timestamp> {
     let mut earliest: Option<Timestamp> = None;
     for taint in taints.filter(|taint| taint.effect == "NoExecute") {
-        let mut matching = tolerations.iter().filter(|t| t.tolerates(&taint)).peekable();
         let added = taint.time_added.unwrap_or(now);
-        let at = if matching.peek().is_none() {
-            Some(now)
+        let at = if taint.is_tolerated(tolerations) {
+            taint.toleration_seconds(tolerations).map(|least| added + seconds(least))
         } else {
-            matching.filter_map(|toleration| toleration.seconds).min().map(|least| added + seconds(least))
+            Some(now)
         };
         earliest = [earliest, at].into_iter().flatten().min();
     }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_api::selector::RequiredNodes;
-use coracle_api::taint::Taint;
-use coracle_api::typed::{Pod, PodSpec, Sysctl};
-use coracle_api::{Fields, Uid, pod};
+use coracle_api::taint::{Taint, tolerations_of};
+use coracle_api::typed::{PodSpec, Sysctl};
+use coracle_api::{Uid, pod};
 use coracle_runtime::HostPort;
 
 use crate::pod_spec::PodView;
@@ -136,14 +136,12 @@ pub(crate) fn check(
 
 /// Whether a node with these true pressure conditions takes `pod`. Memory pressure alone keeps only `BestEffort` pods out.
 pub(crate) fn check_pressure(pod: &PodView, pressure: &BTreeSet<&str>) -> Result<(), Rejection> {
-    const TOLERATIONS: Fields = Fields::Only(&[("spec", Fields::Only(&[("tolerations", Fields::All)]))]);
     if pressure.is_empty() || pod.is_critical() {
         return Ok(());
     }
     let taint = Taint::no_schedule("node.kubernetes.io/memory-pressure");
     if pressure.iter().all(|condition| *condition == Signal::Memory.condition())
-        && (pod.qos_class() != "BestEffort"
-            || Pod(&pod.object.fields(TOLERATIONS)).spec().tolerations().any(|one| one.tolerates(&taint)))
+        && (pod.qos_class() != "BestEffort" || taint.is_tolerated(&tolerations_of(&pod.object)))
     {
         return Ok(());
     }

@@ -110,7 +110,7 @@ impl NodeAgent {
         self.take(now, input, &mut out);
         let mut context = Context { now, shared: &mut self.shared, out: &mut out };
         self.pods.advance(&mut context);
-        self.node.advance(self.pods.is_clean(), || self.pods.is_deleting(), &mut context);
+        self.node.advance(self.pods.is_clean(), || self.pods.delay_return(), &mut context);
         if std::mem::replace(&mut self.shared.is_returning, self.node.is_returning()) && !self.shared.is_returning {
             self.pods.touch_all();
         }

@@ -26,6 +26,8 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// How long a node that was silent waits for its deleted pods to end. Its other pods serve nobody meanwhile.
 const RETURN_WAIT: Duration = Duration::from_mins(1);
+/// A step that comes this late in that wait shows a paused process. Its watch is behind again, so the wait begins anew.
+const LATE: Duration = Duration::from_secs(2);
 
 /// How many container images a node publishes. A name has less than 512 bytes.
 const CONTAINER_IMAGES_MAX: usize = 128;
@@ -226,12 +228,10 @@ impl NodeReport {
         self.retry = None;
     }
 
-    /// Sends pending changes, one request at a time. `is_deleting` says whether a deleted pod has yet to end.
-    pub(crate) fn advance(&mut self, ready: bool, is_deleting: impl FnOnce() -> bool, context: &mut Context<'_>) {
+    /// Sends pending changes, one request at a time. `must_wait` says whether a node that was silent waits for its pods.
+    pub(crate) fn advance(&mut self, ready: bool, must_wait: impl FnOnce() -> bool, context: &mut Context<'_>) {
         let was_silent = self.is_observed(READY, "Unknown");
-        if !was_silent {
-            self.returning = None;
-        }
+        self.returning.take_if(|returning| !was_silent || returning.wakeup + LATE < context.now.mono);
         if self.pressure != context.shared.pressure {
             self.pressure.clone_from(&context.shared.pressure);
             self.acknowledged = None;
@@ -246,18 +246,18 @@ impl NodeReport {
         match self.registration {
             Registration::Missing => self.register(context),
             Registration::Found => self.update_labels(context),
-            Registration::Done if was_silent => self.advance_return(ready, is_deleting, context),
+            Registration::Done if was_silent => self.advance_return(ready, must_wait, context),
             Registration::Done if self.acknowledged != Some(ready) => self.send_status(ready, context),
             Registration::Done => {}
         }
     }
 
-    fn advance_return(&mut self, ready: bool, is_deleting: impl FnOnce() -> bool, context: &mut Context<'_>) {
+    fn advance_return(&mut self, ready: bool, must_wait: impl FnOnce() -> bool, context: &mut Context<'_>) {
         let Some(returning) = &mut self.returning else {
             let condition = json!({"type": READY, "lastHeartbeatTime": context.now.wall.rfc3339()});
             return self.patch_status(&json!({"conditions": [condition]}), Sent::HeartbeatTime, context);
         };
-        let is_done = ready && self.watched >= returning.revision && !is_deleting();
+        let is_done = ready && self.watched >= returning.revision && !must_wait();
         returning.wakeup = if is_done { context.now.mono } else { returning.deadline };
         // The events of pods follow the Node's, so only a tick shows that they have all come.
         if returning.wakeup <= context.now.mono && context.shared.quiet {

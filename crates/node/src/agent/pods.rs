@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES};
+use coracle_api::taint::{Taint, UNREACHABLE, tolerations_of};
 use coracle_api::{Object, ObjectKey, Response, Uid};
 use coracle_base::{DelayQueue, Instant, Now};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeCommand, RuntimeEvent};
@@ -118,9 +119,16 @@ impl Pods {
         self.compared && self.leftovers.is_empty()
     }
 
-    /// Whether a deleted pod has yet to end.
-    pub(super) fn is_deleting(&self) -> bool {
-        self.workers.values().any(|worker| worker.is_deleting())
+    /// Whether a node that was silent waits for a deleted pod. Its taint stays meanwhile, so it must not wait if that could evict another pod.
+    pub(super) fn delay_return(&self) -> bool {
+        let taint = Taint { key: UNREACHABLE.into(), effect: "NoExecute".into(), ..Taint::default() };
+        let is_safe = |worker: &PodWorker| {
+            !worker.counts() || worker.is_deleting() || {
+                let tolerations = tolerations_of(&worker.pod().object);
+                taint.is_tolerated(&tolerations) && taint.toleration_seconds(&tolerations).is_none()
+            }
+        };
+        self.workers.values().any(|worker| worker.is_deleting()) && self.workers.values().all(|worker| is_safe(worker))
     }
 
     /// Advances every pod.

@@ -2,15 +2,24 @@
 
 use std::net::Ipv4Addr;
 
+use coracle_api::taint::UNREACHABLE;
+use serde_json::{Value, json};
+
 use super::harness::{Harness, pod, secs};
 use crate::Input;
 use crate::fake::Script;
 
 /// A node with the pods `kept` and `replaced`. A container needs five seconds to stop.
 fn running() -> Harness {
-    let mut h = Harness::new();
-    h.script("img", Script { stop_after: Some(secs(5)), ..Script::runs() });
-    h.apply(pod("kept"));
+    running_with(5, json!([{"key": UNREACHABLE, "operator": "Exists"}]))
+}
+
+/// The same, with the seconds for a stop and the tolerations of `kept`.
+fn running_with(stop: u64, tolerations: Value) -> Harness {
+    let (mut h, mut kept) = (Harness::new(), pod("kept"));
+    h.script("img", Script { stop_after: Some(secs(stop)), ..Script::runs() });
+    kept["spec"]["tolerations"] = tolerations;
+    h.apply(kept);
     h.apply(pod("replaced"));
     h.advance(secs(10));
     h
@@ -102,15 +111,39 @@ fn the_other_pods_turn_ready_together_with_their_node() {
 
 #[test]
 fn a_pod_with_a_long_grace_period_delays_its_node_for_a_minute_at_most() {
-    let mut h = Harness::new();
-    h.script("img", Script { stop_after: None, ..Script::runs() });
-    h.apply(pod("kept"));
-    h.apply(pod("replaced"));
-    h.advance(secs(10));
+    let mut h = running_with(3600, json!([{"operator": "Exists"}]));
     lose(&mut h, 3600);
     h.resume_watch();
     h.advance(secs(59));
     assert_eq!(h.node_ready(), "Unknown");
     h.advance(secs(1));
     assert_eq!((h.node_ready().as_str(), h.has("replaced")), ("True", true));
+}
+
+#[test]
+fn a_node_does_not_wait_while_its_taint_could_evict_another_pod() {
+    for tolerations in [json!([]), json!([{"key": UNREACHABLE, "operator": "Exists", "tolerationSeconds": 300}])] {
+        let mut h = running_with(5, tolerations);
+        lose(&mut h, 30);
+        h.resume_watch();
+        h.run_until_idle();
+        assert_eq!((h.node_ready().as_str(), h.has("replaced")), ("True", true));
+    }
+}
+
+#[test]
+fn a_node_that_was_paused_during_its_wait_catches_up_again() {
+    let mut h = running();
+    h.delete("replaced", 30);
+    h.node_condition("Ready", "Unknown");
+    h.advance(secs(1));
+    h.delay_watch();
+    h.delete("kept", 30);
+    h.pause(secs(100));
+    h.run_until_idle();
+    h.resume_watch();
+    h.advance(secs(4));
+    assert_eq!((h.node_ready().as_str(), h.has("kept")), ("Unknown", true));
+    h.advance(secs(1));
+    assert_eq!((h.node_ready().as_str(), h.has("kept")), ("True", false));
 }
