@@ -49,7 +49,7 @@ fn a_guest_of_spins_sdk_has_keys_and_variables_under_each_name_on_both_backends(
         cluster.apply(&pod.to_string());
         let path = format!("/api/v1/namespaces/default/pods/{name}");
         eventually_within(Duration::from_mins(5), "the guest is compiled and ready", || {
-            let status = cluster.get(&path)["status"]["containerStatuses"][0].take();
+            let status = cluster.get(&path)["status"]["containerStatuses"][0].clone();
             if status["ready"] == true { Ok(()) } else { Err(status) }
         });
         let answer = cluster.http().get(&format!("{path}:8080/proxy/"));
