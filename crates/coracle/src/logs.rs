@@ -478,8 +478,12 @@ fn load_pod(pod: &fs::DirEntry, found: &mut BTreeMap<(Uid, String), Instances>) 
 fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
     let mut log = InstanceLog::default();
     let mut tells_end = false;
-    for line in BufReader::new(File::open(path)?).split(b'\n') {
-        let line = line?;
+    let (mut file, mut line) = (BufReader::new(File::open(path)?), Vec::new());
+    loop {
+        line.clear();
+        file.read_until(b'\n', &mut line)?;
+        // A full disk or a power cut can leave a last line without its newline. The next write goes over it.
+        let Some(line) = line.strip_suffix(b"\n") else { break };
         log.written += line.len() + 1;
         let mut parts = line.splitn(4, |byte| *byte == b' ');
         let text = |part: Option<&[u8]>| String::from_utf8_lossy(part.unwrap_or_default()).into_owned();
@@ -492,7 +496,7 @@ fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
                 (tells_end, log.failed) = (true, rest == b"failed");
                 continue;
             }
-            _ => continue, // the torn end of a file
+            _ => continue, // a damaged line
         };
         let mut bytes = rest.to_vec();
         if tag == "F" {

@@ -76,6 +76,24 @@ async fn how_a_container_ended_while_no_process_looked_is_kept() {
 }
 
 #[tokio::test]
+async fn a_line_that_a_full_disk_has_cut_is_dropped_at_the_next_start() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = || {
+        let logs = SharedLogs::default();
+        logs.keep_in(directory.path()).unwrap();
+        logs
+    };
+    start().append(&id(0), LogStream::Stdout, b"whole\nthis line is much longer than the record of the end\n", at(1));
+    let file = File::options().write(true).open(path(directory.path(), &id(0))).unwrap();
+    file.set_len(file.metadata().unwrap().len() - 2).unwrap();
+    let next = start();
+    assert_eq!(read(&next, LogOptions::default()).await.unwrap(), "whole\n");
+    next.ended(&id(0), true);
+    let first = LogOptions { instance: Some("first".into()), ..LogOptions::default() };
+    assert_eq!(read(&start(), first).await.unwrap(), "whole\n");
+}
+
+#[tokio::test]
 async fn the_first_failure_and_the_last_five_instances_are_kept() {
     let logs = SharedLogs::default();
     for instance in 0..10 {
