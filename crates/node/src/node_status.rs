@@ -24,7 +24,7 @@ use crate::{NodeConfig, Output, reasons};
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// How long a node that was silent waits for its deleted pods to end. Its other pods serve nobody meanwhile.
+/// How long a node that was silent waits for its deleted pods to end. Its other pods stay unready meanwhile.
 const RETURN_WAIT: Duration = Duration::from_mins(1);
 /// A step that comes this late in that wait shows a paused process. Its watch is behind again, so the wait begins anew.
 const LATE: Duration = Duration::from_secs(2);
