@@ -172,7 +172,7 @@ fn log(
     container: &str,
     options: LogOptions,
 ) -> Result<Body, Status> {
-    let previous = options.previous;
+    let LogOptions { previous, follow, .. } = options;
     let mut query = LogQuery::new(uid, container, options).map_err(Status::bad_request)?;
     if query.instance == Instance::Previous && is_waiting(server, namespace, name, container) {
         // Between two runs the newest instance is the one before the next.
@@ -190,10 +190,11 @@ fn log(
         return Ok(Body::empty()); // it has not written anything yet
     };
     let shutdown = server.replica.shutdown.clone();
-    let pieces = stream::unfold((reader, shutdown), |(mut reader, shutdown)| async move {
+    let pieces = stream::unfold((reader, shutdown), move |(mut reader, shutdown)| async move {
         let piece = tokio::select! {
             piece = reader.next() => piece?,
-            () = shutdown.cancelled() => return None,
+            // Any other log ends by itself, and its client would take an early end for the whole log.
+            () = shutdown.cancelled(), if follow => return None,
         };
         Some((Ok::<_, std::convert::Infallible>(piece), (reader, shutdown)))
     });

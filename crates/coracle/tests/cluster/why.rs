@@ -348,6 +348,26 @@ async fn refused_pods_and_a_failed_job_are_explained() {
     fails(&why(&cluster, "job").await, "Container c exits with code 1 after it prints: Error: wrong password");
 }
 
+/// `why` reads logs when a shutdown ends a wait. It called such a log empty.
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_ends_a_log_that_follows_and_leaves_any_other_whole() {
+    let cluster = with_guests().start().await.unwrap();
+    let spec = "{restartPolicy: Never, containers: [{name: c, image: 'refused:1'}, {name: idle, image: 'idle:1'}]}";
+    plant(&cluster, &object("Pod", &format!("spec: {spec}"))).await;
+    let open = async |query: &str| {
+        let request = http::Request::get(format!("/api/v1/namespaces/default/pods/web/log?{query}"));
+        cluster.client().send(request.body(Vec::new().into()).unwrap()).await.unwrap().into_body()
+    };
+    let following = open("container=idle&follow=true").await;
+    // The fault hit every second log.
+    let others = futures_util::future::join_all([(); 20].map(|()| open("container=c"))).await;
+    cluster.shutdown().await;
+    assert_eq!(following.collect_bytes().await.unwrap(), "");
+    for log in others {
+        assert_eq!(log.collect_bytes().await.unwrap(), "Error: wrong password\nbye\n");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_rollout_that_waits_for_a_container_that_ignores_sigterm_says_so() {
     let cluster =
