@@ -32,10 +32,13 @@ async fn a_slow_server_comes_back_after_a_crash() -> ClusterResult<()> {
     let cluster = builder().script("postgres", Script::ready_after(5 * MINUTE)).start().await?;
     let _operator = cluster.controller("operator", databases::run);
     cluster.apply(SHOP).await?;
-    cluster.wait_for("pod/shop-0", Condition::Ready, 6 * MINUTE).await?;
+    cluster.wait_for("statefulset/shop", "availableReplicas=1", 6 * MINUTE).await?;
+    let crashed = tokio::time::Instant::now();
     cluster.crash_pod("shop-0")?;
     cluster.wait_for("statefulset/shop", "availableReplicas=0", MINUTE).await?;
-    cluster.wait_for("pod/shop-0", Condition::Ready, 6 * MINUTE).await
+    cluster.wait_for("pod/shop-0", Condition::Ready, 6 * MINUTE).await?;
+    assert!(crashed.elapsed() >= 5 * MINUTE);
+    Ok(())
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,7 +28,9 @@ async fn reconcile(database: Arc<Database>, client: Arc<Client>) -> kube::Result
     let password = json!({"metadata": metadata, "stringData": {"password": database.uid()}}); // draw a real one at random
     let server = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata, "spec": {
         "selector": {"matchLabels": {"database": name}},
-        "template": {"metadata": {"labels": {"database": name}}, "spec": {"containers": [{"name": "server", "image": database.spec.image}]}},
+        "template": {"metadata": {"labels": {"database": name}}, "spec": {"containers": [
+            {"name": "server", "image": database.spec.image, "readinessProbe": {"tcpSocket": {"port": 5432}}},
+        ]}},
     }});
 
     let secrets = Api::<Secret>::namespaced((*client).clone(), &namespace);

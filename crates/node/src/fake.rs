@@ -38,7 +38,7 @@ pub struct Script {
     pub start: Option<ContainerError>,
     /// When and how the containers exit after their start. Without it they run until they are stopped.
     pub exit: Option<(Duration, Exit)>,
-    /// How long after its start a container listens: its probes succeed from then on, and without a readiness probe it is ready.
+    /// How long after its start a container listens and its probes succeed. Without a probe it is ready after at most a second.
     pub ready_after: Duration,
     /// How long a container takes to end when it is asked to; `None`: it does not, and must be killed.
     pub stop_after: Option<Duration>,
@@ -84,7 +84,7 @@ impl Script {
         Self { healed_by: Some((name.into(), value.into())), ..self }
     }
 
-    /// Its probes succeed from `after` its start.
+    /// Its probes succeed from `after` its start. Without a probe it is ready after at most a second.
     pub fn ready_after(after: Duration) -> Self {
         Self { ready_after: after, ..Self::runs() }
     }

@@ -233,12 +233,19 @@ impl Running<'_> {
         let emptied: BTreeSet<_> = state.deleted.iter().filter(|key| is_input(key)).map(|key| &key.resource).collect();
         let has_input = emptied.is_empty()
             || state.objects().any(|object| emptied.contains(&object.key().resource) && !is_created(object.key()));
+        // A reference alone proves nothing: the garbage collector ignores one that it cannot resolve.
+        let exists = |uid| state.objects().any(|object| object.metadata().uid.as_ref() == Some(&uid));
+        let may_stay = |object: &coracle_api::Object| {
+            object.metadata().owner_references.iter().any(|owner| exists(owner.uid.clone()))
+                || is_derived(object)
+                || object.key().resource == PERSISTENT_VOLUME_CLAIMS
+        };
         let mut problems = Vec::new();
         for object in state.objects().filter(|object| !self.scenario.comparison.ignores(&state.view, object.key())) {
             let (key, finalizers) = (object.key(), &object.metadata().finalizers);
             let words = if object.is_terminating() && !finalizers.is_empty() {
                 format!("is never deleted, because it keeps the finalizers {finalizers:?}")
-            } else if !has_input && is_created(key) && !is_derived(object) && key.resource != PERSISTENT_VOLUME_CLAIMS {
+            } else if !has_input && is_created(key) && !may_stay(object) {
                 "is left behind: the controller has created it, and the objects that it reconciles are gone".into()
             } else {
                 continue;

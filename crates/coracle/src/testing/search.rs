@@ -189,7 +189,7 @@ impl Search {
         })
     }
 
-    /// Adds a condition that must hold after each step, once the cluster is quiet and the faults are over.
+    /// Adds a condition that must hold before the first step and after each, once the cluster is quiet and the faults are over.
     ///
     /// ```
     /// # use k8s_openapi::api::core::v1::Secret;

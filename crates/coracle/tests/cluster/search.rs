@@ -95,6 +95,12 @@ fn an_object_without_an_owner_and_a_finalizer_that_stays_need_no_fault() {
     let left = search(ownerless_key).delete(INPUT).run().unwrap_err();
     assert!(left.plan().is_empty() && left.problems()[0].starts_with("Secret key is left behind"), "{left}");
     search(ownerless_key).delete(INPUT).ignore("secret/key").filter(|_| false).run().unwrap();
+    let misnames_its_owner = search(async |map, client| {
+        let owner = json!({"apiVersion": "example.com/v1", "kind": "Typo", "name": "a", "uid": map.uid()});
+        create(&client, json!({"metadata": {"name": "key", "ownerReferences": [owner]}})).await
+    });
+    let left = misnames_its_owner.delete(INPUT).run().unwrap_err();
+    assert!(left.problems()[0].starts_with("Secret key is left behind"), "{left}");
 
     let holds = search(async |map, client| {
         patch(client, &map, json!({"metadata": {"finalizers": ["example.com/hold"]}})).await
@@ -104,6 +110,22 @@ fn an_object_without_an_owner_and_a_finalizer_that_stays_need_no_fault() {
         held.problems(),
         [r#"ConfigMap a is never deleted, because it keeps the finalizers ["example.com/hold"]"#]
     );
+}
+
+#[test]
+fn an_object_whose_owner_exists_is_not_left_behind_when_another_of_its_kind_is_deleted() {
+    const OTHER: &str = "{apiVersion: v1, kind: Secret, metadata: {name: other}}";
+    let reconcile = async |map: Arc<ConfigMap>, client: Arc<Client>| {
+        let key = json!({"metadata": {"name": "key", "ownerReferences": [map.owner_ref(&())]}});
+        create(&client, key).await.map(|()| Action::await_change())
+    };
+    let controller = move |client: Client| {
+        Controller::new(Api::all(client.clone()), Config::default().labels("input"))
+            .owns(Api::<Secret>::all(client.clone()), Config::default())
+            .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(20)), Arc::new(client))
+            .for_each(async |_| ())
+    };
+    Search::new(Cluster::builder(), controller).apply(INPUT).apply(OTHER).delete(OTHER).run().unwrap();
 }
 
 #[test]
