@@ -47,6 +47,6 @@ blocks console 1 99 | while read -r line; do
   if [[ $line == '$ '* ]]; then
     eval "${line#'$ '}" </dev/null >"$OUTPUT"
   else
-    diff - "$OUTPUT" <<<"$line"
+    sed -E 's/[0-9a-f]{64}/.../' "$OUTPUT" | diff <(echo "$line") -
   fi
 done

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -17,6 +16,7 @@ use axum::routing::{get, put};
 use coracle::component::{CallErrorKind, Caller, HasCaller, Interface};
 use coracle::{Cluster, Condition};
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 coracle::wasmtime::component::bindgen!({
     path: "../examples/shop/shop.wit",
@@ -70,9 +70,9 @@ type Answer = Result<String, (StatusCode, String)>;
 
 /// Runs three replicas of a component. An earlier version answers until the new one is ready.
 async fn install(State(cluster): Shop, Path(name): Path<String>, component: Bytes) -> Answer {
-    static VERSION: AtomicU64 = AtomicU64::new(1);
     let refused = |error: coracle::Error| (StatusCode::BAD_REQUEST, format!("{error}\n"));
-    let image = format!("rules/{name}:{}", VERSION.fetch_add(1, Ordering::Relaxed));
+    // Only a new image name starts new pods. A counter would repeat its names after a restart, and in another process.
+    let image = format!("rules/{name}:{:x}", Sha256::digest(&component));
     tokio::task::block_in_place(|| cluster.add_image(&image, &component)).map_err(refused)?;
     let labels = json!({"rule": name});
     let annotations = json!({"coracle.dev/call-instances": "pooled", "coracle.dev/call-timeout": "2s"});

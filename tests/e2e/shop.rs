@@ -7,17 +7,23 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::json;
+use sha2::{Digest as _, Sha256};
 
 use crate::harness::{Embedded, User, python_component};
 use crate::tests;
 
 tests! {
     the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself: [WasmTargets, Python("componentize_py"), Alone],
+    a_shop_that_starts_again_repeats_an_image_name_only_for_the_same_rule: [],
     the_embedding_guide_shows_the_files_of_the_shop: [],
     a_shell_calls_a_function_in_wave: [],
 }
 
 const SHOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/shop");
+const MATHS: &str = r#"(component
+    (core module $m (func (export "f") (param i32 i32) (result i32) (i32.div_u (local.get 0) (local.get 1))))
+    (core instance $i (instantiate $m))
+    (func (export "divide") (param "a" u32) (param "b" u32) (result u32) (canon lift (core func $i "f"))))"#;
 
 fn source(name: &str) -> String {
     fs::read_to_string(format!("{SHOP}/{name}")).expect("the example has the file")
@@ -63,6 +69,13 @@ impl Shop {
         shop
     }
 
+    /// Uploads a rule, and returns the name of its image.
+    fn install(&self, name: &str, rule: &[u8]) -> String {
+        let answer = self.ask(&format!("PUT /rules/{name}"), rule);
+        let image = answer.strip_prefix("200 ").and_then(|rest| rest.strip_suffix(" answers"));
+        image.unwrap_or_else(|| panic!("{answer}")).to_owned()
+    }
+
     /// The code and the body of an answer, as in `200 text`.
     fn ask(&self, request: &str, body: &[u8]) -> String {
         let (mut stream, mut answer) = (TcpStream::connect(&self.1).expect("the shop listens"), String::new());
@@ -83,8 +96,8 @@ impl Drop for Shop {
 fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
     let (bulk, endless, scarce) = (rust_rule("bulk"), rust_rule("endless"), python_rule());
     let shop = Shop::open();
-    assert_eq!(shop.ask("PUT /rules/price", &bulk), "200 rules/price:1 answers");
-    assert_eq!(shop.ask("PUT /rules/broken", &endless), "200 rules/broken:2 answers");
+    shop.install("price", &bulk);
+    shop.install("broken", &endless);
     assert_eq!(shop.ask("GET /quote/price/B2/4", b""), "409 not in stock");
     let (of_rust, of_python) = ("200 5400 cents: bulk discount", "200 7200 cents: last pieces");
     let is_over = AtomicBool::new(false);
@@ -108,7 +121,7 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
         is_over.store(true, Ordering::SeqCst);
         (update, loads.map(|load| load.join().expect("the load ends")))
     });
-    assert_eq!(update, "200 rules/price:3 answers");
+    assert_eq!(update, format!("200 rules/price:{:x} answers", Sha256::digest(&scarce)));
     let [one, other, broken] = loads;
     assert!(one.iter().chain(&other).all(|answer| answer == of_rust || answer == of_python), "{one:?} {other:?}");
     assert!(one[0] == of_rust && broken[0].starts_with("502 the call exceeded its time of 2s"), "{one:?} {broken:?}");
@@ -116,6 +129,13 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
         assert_eq!(shop.ask("GET /quote/price/A7/40", b""), of_python);
         assert_eq!(shop.ask("GET /quote/price/B2/4", b""), "409 not in stock");
     }
+}
+
+fn a_shop_that_starts_again_repeats_an_image_name_only_for_the_same_rule() {
+    let before = Shop::open().install("price", MATHS.as_bytes());
+    let shop = Shop::open();
+    assert_ne!(shop.install("price", MATHS.replace("div_u", "rem_u").as_bytes()), before);
+    assert_eq!(shop.install("price", MATHS.as_bytes()), before);
 }
 
 fn the_embedding_guide_shows_the_files_of_the_shop() {
@@ -135,11 +155,7 @@ fn the_embedding_guide_shows_the_files_of_the_shop() {
 
 fn a_shell_calls_a_function_in_wave() {
     let cluster = Embedded::up();
-    let library = r#"(component
-        (core module $m (func (export "f") (param i32 i32) (result i32) (i32.div_u (local.get 0) (local.get 1))))
-        (core instance $i (instantiate $m))
-        (func (export "divide") (param "a" u32) (param "b" u32) (result u32) (canon lift (core func $i "f"))))"#;
-    cluster.import("maths:1", library);
+    cluster.import("maths:1", MATHS);
     let template =
         json!({"metadata": {"labels": {"app": "maths"}}, "spec": {"containers": [{"name": "c", "image": "maths:1"}]}});
     let spec = json!({"selector": {"matchLabels": {"app": "maths"}}, "template": template});
