@@ -13,7 +13,7 @@
 #   dist        the build of profile dist, and the size of its binary
 #
 # A warm row prepares itself unless its cold row ran before. Processor time excludes Docker Engine and its containers.
-# CORACLE_BENCH_COMMIT names another commit, for a ratio.
+# CORACLE_BENCH_COMMIT names another commit, for a ratio. 23bc888 needs the targets wasm32-wasip1 and wasm32-wasip2 installed.
 # The builds need room in TMPDIR. Only the logs stay there.
 set -euo pipefail
 
