@@ -96,8 +96,8 @@ impl Drop for Shop {
 fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
     let (bulk, endless, scarce) = (rust_rule("bulk"), rust_rule("endless"), python_rule());
     let shop = Shop::open();
-    shop.install("price", &bulk);
-    shop.install("broken", &endless);
+    assert_eq!(shop.install("price", &bulk), format!("rules/price:{:x}", Sha256::digest(&bulk)));
+    assert_eq!(shop.install("broken", &endless), format!("rules/broken:{:x}", Sha256::digest(&endless)));
     assert_eq!(shop.ask("GET /quote/price/B2/4", b""), "409 not in stock");
     let (of_rust, of_python) = ("200 5400 cents: bulk discount", "200 7200 cents: last pieces");
     let is_over = AtomicBool::new(false);
