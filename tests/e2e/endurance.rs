@@ -29,7 +29,7 @@ mod faults;
 mod figures;
 mod greedy;
 mod hostile;
-mod machine;
+pub(crate) mod machine;
 mod members;
 mod pods;
 mod readers;

@@ -10,6 +10,8 @@ use crate::tests;
 tests! {
     an_imported_image_survives_its_machine_and_reaches_one_that_joins_later: [Members(4)],
     a_damaged_copy_is_refused_and_why_names_the_node_that_has_it: [Members(3)],
+    a_damaged_copy_never_runs_and_another_node_replaces_it: [Members(3)],
+    a_damaged_only_copy_never_runs_and_why_says_to_import_it_again: [],
     a_built_image_reaches_the_other_engine_and_a_backup: [Docker, OwnDocker, Members(3)],
     a_worker_runs_a_built_image_and_cannot_replace_it: [Docker, OwnDocker, Members(2)],
     replicas_of_a_container_image_leave_the_node_without_docker: [Docker, Registry, Members(2)],
@@ -107,6 +109,56 @@ fn a_damaged_copy_is_refused_and_why_names_the_node_that_has_it() {
     assert!(!why.contains("registry"), "{why}");
     b.import(IMAGE, &Guest::new().exit(9).wat());
     assert_eq!(exit_code(&a, "waits"), 9);
+}
+
+/// Flips a bit in each of a node's programs, so that they stay valid and exit with 6 instead of 7.
+fn damage_programs(cluster: &Cluster) {
+    for file in programs(cluster) {
+        let mut program = fs::read(&file).unwrap();
+        // `i32.const 7`, and then `call`.
+        let exit = program.windows(3).rposition(|code| code == [0x41, 7, 0x10]).unwrap();
+        program[exit + 1] ^= 1;
+        fs::write(file, program).unwrap();
+    }
+}
+
+fn a_damaged_copy_never_runs_and_another_node_replaces_it() {
+    let [a, mut b, _c] = machines::three(NAMES);
+    until_ready(&a, 3);
+    a.import(IMAGE, &Guest::new().exit(7).wat());
+    until_held(&a, IMAGE, &json!(["a", "b"]));
+    let good = fs::read(&programs(&a)[0]).unwrap();
+
+    b.kill();
+    damage_programs(&b);
+    b.start(&[]);
+    eventually("a start replaces the copy, although no pod needs it", || {
+        if programs(&b).iter().all(|file| fs::read(file).is_ok_and(|found| found == good)) {
+            Ok(())
+        } else {
+            Err("damaged")
+        }
+    });
+
+    damage_programs(&a);
+    assert_eq!(run_on(&a, "a", IMAGE), 7);
+}
+
+fn a_damaged_only_copy_never_runs_and_why_says_to_import_it_again() {
+    let mut cluster = Cluster::up();
+    cluster.import(IMAGE, &Guest::new().exit(7).wat());
+    cluster.kill();
+    damage_programs(&cluster);
+    cluster.start(&[]);
+    start(&cluster, "waits", IMAGE, json!({}));
+    let pod = cluster.wait("the pod waits or has ended", &path("waits"), |pod| {
+        pod.to_string().contains("is damaged") || pod["status"]["phase"] == "Failed"
+    });
+    assert_eq!(pod["status"]["phase"], "Pending", "the damaged program ran");
+    let why = cluster.coracle(&["why", "pod/waits"]).stdout;
+    assert!(why.contains("Import the image again"), "{why}");
+    cluster.import(IMAGE, &Guest::new().exit(7).wat());
+    assert_eq!(exit_code(&cluster, "waits"), 7);
 }
 
 fn a_built_image_reaches_the_other_engine_and_a_backup() {

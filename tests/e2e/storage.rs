@@ -5,12 +5,14 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
+use crate::endurance::machine::Machine;
 use crate::harness::{Cluster, Docker, Options, eventually, machines};
 use crate::tests;
 
 tests! {
     postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore: [Kubectl, Docker, Program("pg_ctlcluster")],
     a_guest_finds_its_folder_again_until_the_claim_is_deleted: [],
+    the_files_of_a_deleted_claim_do_not_return_after_a_power_cut: [Root, Cgroups, Program("mkfs.ext4"), Python("fcntl")],
     commands_name_the_claims_and_pods_that_they_put_at_risk: [Members(3)],
     commands_that_end_volumes_in_memory_name_their_claims: [],
 }
@@ -82,6 +84,27 @@ fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
     cluster.delete("pvc");
     cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| list["items"][0].is_null());
     assert!(!folder.exists());
+}
+
+fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
+    let mut cluster = Cluster::elsewhere();
+    let machine = Machine::new(cluster.directory()).unwrap();
+    cluster.start(&["--name", "own", "--listen", &format!("{}:0", cluster.ip())]);
+    cluster.wait("the node is ready", "/api/v1/nodes", |list| list.to_string().contains("KubeletReady"));
+    cluster.apply(&format!("---\n{CLAIM}"));
+    cluster.annotate("pvc/data", "volume.kubernetes.io/selected-node", "own");
+    cluster.wait("the directory is there", "/api/v1/persistentvolumes", |list| {
+        list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string()
+    });
+    let directory = folder(&cluster);
+    fs::File::create(directory.join("secret")).unwrap().sync_all().unwrap();
+
+    cluster.delete("pvc");
+    cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| list["items"][0].is_null());
+    cluster.kill();
+    machine.cut_power().unwrap();
+    let left: Vec<_> = fs::read_dir(directory.parent().unwrap()).unwrap().collect();
+    assert!(left.is_empty(), "{left:?}");
 }
 
 /// Creates the claim `default/data` and the pod `default/db` on a node, and waits for the folder.

@@ -1,7 +1,7 @@
 //! The files of claims in backups, and on their way to another node.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -14,6 +14,7 @@ tests! {
     a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_folder: [Members(3)],
     a_move_that_loses_either_machine_loses_no_file: [Members(3)],
     a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files: [Members(3)],
+    pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed: [],
 }
 
 const IMAGE: &str = "localhost:1/idles:1";
@@ -23,6 +24,8 @@ const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {na
                      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}";
 /// Several pieces of a backup and of an upload.
 const LARGE_BYTES: usize = 3 << 20;
+/// The hole at the start of a sparse file.
+const HOLE_BYTES: u64 = 64 << 20;
 
 fn pod_spec() -> Value {
     json!({
@@ -53,6 +56,7 @@ fn fill(members: [Cluster; 3]) -> [Cluster; 3] {
     fs::write(top.join("note"), "monday").unwrap();
     fs::set_permissions(top.join("note"), fs::Permissions::from_mode(0o640)).unwrap();
     fs::hard_link(top.join("note"), top.join("second name")).unwrap();
+    fs::File::create(top.join("sparse")).unwrap().write_all_at(b"end", HOLE_BYTES).unwrap();
     symlink("/etc/passwd", top.join("outside")).unwrap();
     symlink(format!("./{}//", deep()), top.join("inside")).unwrap();
     members
@@ -74,6 +78,11 @@ fn check_files(top: &Path) {
     let note = fs::metadata(top.join("note")).unwrap();
     assert_eq!((note.mode() & 0o777, note.nlink(), fs::metadata(top).unwrap().mode() & 0o777), (0o640, 2, 0o777));
     assert_eq!(fs::read_link(top.join("outside")).unwrap(), Path::new("/etc/passwd"));
+    let sparse = fs::File::open(top.join("sparse")).unwrap();
+    let mut end = [0; 3];
+    sparse.read_exact_at(&mut end, HOLE_BYTES).unwrap();
+    assert_eq!(&end, b"end");
+    assert!(sparse.metadata().unwrap().blocks() * 512 < HOLE_BYTES / 8, "the hole was filled");
 }
 
 fn volume(cluster: &Cluster) -> Value {
@@ -163,7 +172,7 @@ fn a_move_that_loses_either_machine_loses_no_file() {
 
     // The copy takes long enough for a kill in its middle.
     let old = folder(&a);
-    fs::File::create(old.join("zeros")).unwrap().set_len(256 << 20).unwrap();
+    fs::write(old.join("zeros"), vec![0; 256 << 20]).unwrap();
     let staged = b.data_dir().join("volumes-staging").join(&name).join("files/zeros");
     let until_copying = || eventually("the copy is under way", || fs::metadata(&staged));
     order("2");
@@ -228,4 +237,48 @@ fn a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files()
     until_runs(&new, "new");
     assert!(folder(&new).starts_with(new.data_dir()));
     check_files(&folder(&new));
+}
+
+fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {
+    let cluster = Cluster::with(&Options { arguments: &["--name", "c"], ..Options::default() });
+    cluster.import(IMAGE, &Guest::new().exit_if_there("note", 0).exit(1).wat());
+    cluster.wait("the node is ready", "/api/v1/nodes", |list| list.to_string().contains("KubeletReady"));
+    cluster.apply(&format!("---\n{CLAIM}"));
+    cluster.wait("the volume has its directory", "/api/v1/persistentvolumes", |list| {
+        let volume = &list["items"][0];
+        volume["status"]["phase"] == "Bound" && volume["metadata"]["annotations"]["coracle.dev/folder"].is_string()
+    });
+    fs::write(folder(&cluster).join("note"), "monday").unwrap();
+    cluster.coracle(&["snapshot", "save", "a.backup"]).ok();
+    cluster.delete("pvc/data");
+    cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| list["items"] == json!([]));
+
+    // One pod waits for the scheduler, and the other on its node. Each runs once, and fails without the file.
+    let pods = [("scheduled", ""), ("placed", "c")];
+    for (name, node) in pods {
+        let mut spec = pod_spec();
+        spec["restartPolicy"] = "Never".into();
+        spec["nodeName"] = node.into();
+        cluster
+            .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    }
+    let restore = || cluster.coracle(&["volume", "restore", "data", "--from", "a.backup", "--to", "c"]);
+    let obstacle = cluster.data_dir().join("volumes-staging");
+    fs::write(&obstacle, "a file in the place of the directory").unwrap();
+    let failed = restore().fails();
+    assert!(failed.contains("its pods wait"), "{failed}");
+    for (name, _) in pods {
+        eventually("the pod says what it waits for", || {
+            let events = cluster.events(&format!("involvedObject.name={name}"));
+            if events.contains("waits for `coracle volume restore`") { Ok(()) } else { Err(events) }
+        });
+    }
+
+    fs::remove_file(obstacle).unwrap();
+    restore().ok();
+    for (name, _) in pods {
+        let has_ended = |pod: &Value| pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed";
+        let pod = cluster.wait("the pod has ended", &format!("/api/v1/namespaces/default/pods/{name}"), has_ended);
+        assert_eq!(pod["status"]["phase"], "Succeeded", "{name} ran on an empty volume");
+    }
 }

@@ -22,7 +22,7 @@ const SHUTDOWN: &str =
 const UNMOUNT: Duration = Duration::from_secs(40);
 
 /// A machine. Its file system is the member's home, with the data, the keys and the kubeconfig.
-pub(super) struct Machine {
+pub(crate) struct Machine {
     home: PathBuf,
     /// Holds the file system's image and the member's output, which must survive the faults.
     outside: TempDir,
@@ -31,7 +31,7 @@ pub(super) struct Machine {
 
 impl Machine {
     /// Mounts a new file system at `home`.
-    pub(super) fn new(home: &Path) -> Result<Self, String> {
+    pub(crate) fn new(home: &Path) -> Result<Self, String> {
         let outside = tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
         let cgroup = MemoryCgroup::new(MEMORY_BYTES).ok_or("no memory cgroup can be made")?;
         let machine = Self { home: home.to_owned(), outside, cgroup };
@@ -56,7 +56,7 @@ impl Machine {
     }
 
     /// Drops all unsynced writes. The member's process must have ended.
-    pub(super) fn cut_power(&self) -> Result<(), String> {
+    pub(crate) fn cut_power(&self) -> Result<(), String> {
         run(Command::new("python3").args(["-c", SHUTDOWN]).arg(&self.home))?;
         let deadline = Instant::now() + UNMOUNT;
         while let Err(why) = run(Command::new("umount").arg(&self.home)) {

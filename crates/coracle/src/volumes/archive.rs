@@ -263,26 +263,4 @@ fn open(top: &Dir, path: &Path) -> io::Result<cap_std::fs::File> {
 }
 
 #[cfg(all(test, unix))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_archive_whose_top_is_a_link_to_another_folder_is_refused() {
-        let (other, node) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (mut honest, mut tar) = (Vec::new(), tar::Builder::new(Vec::new()));
-        pack(other.path(), &mut honest).unwrap();
-        for entry in tar::Archive::new(honest.as_slice()).entries().unwrap() {
-            let entry = entry.unwrap();
-            let mut header = entry.header().clone();
-            if header.entry_type().is_dir() {
-                header.set_entry_type(EntryType::Symlink);
-                tar.append_link(&mut header, FILES, other.path()).unwrap();
-            } else {
-                tar.append(&header, entry).unwrap();
-            }
-        }
-        let staging = node.path().join("staging");
-        assert!(unpack(honest.as_slice(), &staging).is_ok());
-        assert!(unpack(tar.into_inner().unwrap().as_slice(), &staging).is_err());
-    }
-}
+mod tests;

@@ -82,6 +82,55 @@ async fn the_error_about_any_damaged_file_names_a_remedy() {
     }
 }
 
+/// Removes a file and truncates it to each length in turn. Every start must fail, and name the file and the remedy.
+async fn check_losses_are_refused(members: u64, directory: &Path, file: &Path, lengths: &[usize], remedy: &str) {
+    let good = fs::read(file).unwrap();
+    for length in lengths.iter().copied().map(Some).chain([None]) {
+        match length {
+            Some(length) => fs::write(file, &good[..length]).unwrap(),
+            None => fs::remove_file(file).unwrap(),
+        }
+        let error = refused(members, directory).await;
+        let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+        assert!(error.to_string().contains(file.to_str().unwrap()), "{length:?} bytes: {error}");
+        assert!(cause.contains(remedy), "{length:?} bytes: {error}: {cause}");
+    }
+    fs::write(file, good).unwrap();
+}
+
+/// Lengths of a log: empty, without a head, with only its head, inside a record, and at the start of its last sector.
+fn truncations(log: &Path) -> [usize; 5] {
+    let last = fs::read(log).unwrap().iter().rposition(|byte| *byte != 0).unwrap();
+    [0, 512, 1024, last / 2, last - 511]
+}
+
+#[tokio::test]
+async fn a_truncated_or_missing_log_or_snapshot_is_refused_with_the_way_out() {
+    let data = used(1).await;
+    let remedy = "coracle snapshot restore";
+    let log = data.path().join("raft.log");
+    check_losses_are_refused(1, data.path(), &log, &truncations(&log), remedy).await;
+
+    coracle::recover(data.path(), None).unwrap();
+    let snapshot = fs::read_dir(data.path().join("snapshots")).unwrap().next().unwrap().unwrap().path();
+    let length = fs::read(&snapshot).unwrap().len();
+    check_losses_are_refused(1, data.path(), &snapshot, &[0, 10, length / 2, length - 1], remedy).await;
+}
+
+#[tokio::test]
+async fn a_truncated_log_of_one_of_three_members_is_refused_and_the_advice_keeps_every_write() {
+    let data = used(3).await;
+    let log = data.path().join("member-3/raft.log");
+    check_losses_are_refused(3, data.path(), &log, &truncations(&log), "coracle recover").await;
+
+    fs::File::options().write(true).open(&log).unwrap().set_len(1024).unwrap();
+    coracle::recover(data.path(), None).unwrap();
+    let cluster = without_nodes().data_dir(data.path()).start().await.unwrap();
+    let request = Request::new(Method::Get, "/api/v1/namespaces/default/configmaps/a", UserInfo::default());
+    assert_eq!(cluster.request(request).await.status, 200);
+    cluster.shutdown().await;
+}
+
 #[tokio::test]
 async fn unreadable_logs_of_containers_do_not_stop_a_start() {
     let folder = used(1).await;

@@ -142,3 +142,20 @@ fn an_archive_with_a_damaged_layer_is_refused() {
     let why = World::new().runtime.import("app", &damaged).unwrap_err().to_string();
     assert!(why.contains("is missing or damaged"), "{why}");
 }
+
+#[test]
+fn no_container_starts_from_damaged_files_and_a_new_import_replaces_them() {
+    let state = tempfile::tempdir().unwrap();
+    let mut options = WasmOptions::default();
+    options.state_dir = Some(state.path().to_owned());
+    let world = World::with(options);
+    let image = world.runtime.import("app", &furnished()).unwrap();
+    let files = world.runtime.images().files(&image).unwrap();
+    for (instance, file) in [(0, "app/migrate.wasm"), (2, "static/index")] {
+        std::fs::write(files.join(file), module(66)).unwrap();
+        let why = run(&world, instance, &["migrate.wasm"]).unwrap_err();
+        assert!(why.contains("is damaged"), "{file}: {why}");
+        world.runtime.import("app", &furnished()).unwrap();
+        assert_eq!(run(&world, instance + 1, &["migrate.wasm"]), Ok(22), "{file}");
+    }
+}

@@ -78,3 +78,67 @@ fn compiled_code_goes_with_a_replaced_image_and_without_any_image() {
     world.host.wait("Images", |event| matches!(event, RuntimeEvent::Images { .. }).then_some(()));
     assert_eq!(std::fs::read_dir(&compiled).unwrap().count(), 1);
 }
+
+fn exiting_with(code: i32) -> Vec<u8> {
+    let exit = r#"(import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))"#;
+    let start = format!(r#"(func (export "_start") (call $exit (i32.const {code})))"#);
+    wat::parse_str(format!(r#"(module {exit} (memory (export "memory") 1) {start})"#)).unwrap()
+}
+
+fn exit_code(world: &World, image: &str) -> i32 {
+    let id = spec(image).id;
+    world.create(spec(image)).unwrap();
+    world.start(&id).unwrap();
+    world.exit(&id).code
+}
+
+fn only_file(directory: &std::path::Path) -> std::path::PathBuf {
+    std::fs::read_dir(directory).unwrap().next().unwrap().unwrap().path()
+}
+
+#[test]
+fn a_damaged_copy_of_a_pulled_image_is_pulled_again_if_the_policy_allows() {
+    let state = tempfile::tempdir().unwrap();
+    let mut options = WasmOptions::default();
+    options.state_dir = Some(state.path().to_owned());
+    let registry = Registry::start();
+    registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &exiting_with(7)));
+    let image = format!("{}/web:v1", registry.host);
+    let world = World::with(options.clone());
+    pulled(&world, &image);
+    assert_eq!(exit_code(&world, &image), 7);
+    world.end();
+
+    std::fs::remove_dir_all(state.path().join("compiled")).unwrap();
+    std::fs::write(only_file(&state.path().join("images/blobs")), exiting_with(8)).unwrap();
+    let world = World::with(options);
+    let refused = format!("{:?}", world.pull(&image, PullPolicy::Never));
+    assert!(refused.contains("is damaged"), "{refused}");
+    world.pull(&image, PullPolicy::IfNotPresent);
+    assert_eq!(exit_code(&world, &image), 7);
+}
+
+#[test]
+fn damaged_machine_code_is_compiled_again() {
+    const CODE: i32 = 0x5d;
+    let state = tempfile::tempdir().unwrap();
+    let mut options = WasmOptions::default();
+    options.state_dir = Some(state.path().to_owned());
+    // The guest exits with the byte after a marker in its data, which the compiled file has too.
+    let guest = format!(
+        r#"(module (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
+        (memory (export "memory") 1) (data (i32.const 0) "marker\{CODE:x}")
+        (func (export "_start") (call $exit (i32.load8_u (i32.const 6)))))"#
+    );
+    let world = World::with(options.clone());
+    world.runtime.import("app", guest.as_bytes()).unwrap();
+    assert_eq!(exit_code(&world, "app"), CODE);
+    world.end();
+
+    let file = only_file(&state.path().join("compiled"));
+    let mut code = std::fs::read(&file).unwrap();
+    let marker = code.windows(6).position(|bytes| bytes == b"marker").unwrap();
+    code[marker + 6] ^= 1;
+    std::fs::write(file, code).unwrap();
+    assert_eq!(exit_code(&World::with(options), "app"), CODE);
+}

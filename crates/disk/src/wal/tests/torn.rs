@@ -1,4 +1,4 @@
-//! A record that the power cut short at any byte and any sector, and a log that finds no room.
+//! A record that the power cut short at any byte and any sector, a truncated file, and a log that finds no room.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -192,4 +192,32 @@ fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
     assert!(on_reserve.filter(|event| matches!(event, Event::Persisted(_))).count() > 5, "{events:?}");
     case.disk.cut_power();
     assert_eq!(case.found() as u64, last.0);
+}
+
+#[test]
+fn a_log_that_was_truncated_anywhere_in_its_records_is_refused() {
+    let case = Case::of(1_500);
+    let path = case.directory.log_path();
+    let end = case.record().end;
+    for length in 0..end + SECTOR {
+        case.disk.put(&path, &case.after[..length]);
+        let Err(error) = open(&case.directory, Some(ID)) else { panic!("{length} of {end} bytes are accepted") };
+        assert_eq!(error.kind(), ErrorKind::Corrupt, "{length} bytes: {error}");
+        assert_eq!(case.disk.bytes(&path).len(), length, "a refused log stays as it is");
+    }
+    // A file that has lost only its reserve still has every record.
+    case.disk.put(&path, &case.after[..end + SECTOR]);
+    assert_eq!(case.found(), 2);
+}
+
+#[test]
+fn a_log_that_used_up_its_reserve_is_not_taken_for_a_truncated_one() {
+    let case = Case::of(0);
+    case.disk.fail_at(1, Fault::NoRoom);
+    let mut log = open(&case.directory, Some(ID)).unwrap().log;
+    // Each record takes one sector, so none of the space is left over.
+    let is_full = |index: &u64| log.commit(case.directory.sealer(), &[batch(*index, 0)]).is_err();
+    let refused = (3..10_000).find(is_full).unwrap();
+    case.disk.cut_power();
+    assert_eq!(case.found() as u64, refused - 1);
 }

@@ -1,0 +1,108 @@
+//! Archives keep the holes of sparse files, and hostile ones are refused.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+
+use super::*;
+
+#[test]
+fn an_archive_whose_top_is_a_link_to_another_folder_is_refused() {
+    let (other, node) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (mut honest, mut tar) = (Vec::new(), tar::Builder::new(Vec::new()));
+    pack(other.path(), &mut honest).unwrap();
+    for entry in tar::Archive::new(honest.as_slice()).entries().unwrap() {
+        let entry = entry.unwrap();
+        let mut header = entry.header().clone();
+        if header.entry_type().is_dir() {
+            header.set_entry_type(EntryType::Symlink);
+            tar.append_link(&mut header, FILES, other.path()).unwrap();
+        } else {
+            tar.append(&header, entry).unwrap();
+        }
+    }
+    let staging = node.path().join("staging");
+    assert!(unpack(honest.as_slice(), &staging).is_ok());
+    assert!(unpack(tar.into_inner().unwrap().as_slice(), &staging).is_err());
+}
+
+/// The archive of a directory, which must be complete.
+fn packed(directory: &Path) -> Vec<u8> {
+    let mut archive = Vec::new();
+    assert_eq!(pack(directory, &mut archive).unwrap().error, None);
+    archive
+}
+
+fn unpack_error(archive: impl Read) -> String {
+    let node = tempfile::tempdir().unwrap();
+    let staging = node.path().join("staging");
+    let error = unpack(archive, &staging).unwrap_err();
+    assert!(!staging.exists());
+    sentence(&error)
+}
+
+#[test]
+fn sparse_files_keep_their_holes_and_only_their_data_counts() {
+    const LENGTH: u64 = 2 * BYTES_MAX + 5;
+    // More ranges than the first header and its first extension hold, at offsets too large for octal fields.
+    let offsets: Vec<u64> = (0..40).map(|number| number * (50 << 30) + 7).chain([LENGTH - 4]).collect();
+    let volume = tempfile::tempdir().unwrap();
+    let name = "long".repeat(40);
+    let file = File::create(volume.path().join(&name)).unwrap();
+    for offset in &offsets {
+        file.write_all_at(b"data", *offset).unwrap();
+    }
+    File::create(volume.path().join("only a hole")).unwrap().set_len(LENGTH).unwrap();
+    fs::write(volume.path().join("plain"), "text").unwrap();
+
+    let archive = packed(volume.path());
+    assert!(archive.len() < 4 << 20, "{} bytes", archive.len());
+    summary(archive.as_slice()).unwrap();
+    let node = tempfile::tempdir().unwrap();
+    unpack(archive.as_slice(), node.path()).unwrap();
+
+    let files = node.path().join(FILES);
+    for name in [name.as_str(), "only a hole"] {
+        let copy = fs::metadata(files.join(name)).unwrap();
+        assert_eq!(copy.len(), LENGTH);
+        assert!(copy.blocks() * 512 < 4 << 20, "{} blocks", copy.blocks());
+    }
+    let copy = File::open(files.join(name)).unwrap();
+    for offset in offsets {
+        let mut found = [1; 5];
+        copy.read_exact_at(&mut found, offset - 1).unwrap();
+        assert_eq!(&found, b"\0data");
+    }
+    assert_eq!(fs::read_to_string(files.join("plain")).unwrap(), "text");
+}
+
+#[test]
+fn a_changed_byte_of_a_sparse_file_is_noticed() {
+    let volume = tempfile::tempdir().unwrap();
+    File::create(volume.path().join("sparse")).unwrap().write_all_at(b"monday", 1 << 20).unwrap();
+    let mut archive = packed(volume.path());
+    let at = archive.windows(6).position(|bytes| bytes == b"monday").unwrap();
+    archive[at] = b's';
+    assert_eq!(unpack_error(archive.as_slice()), "the copy differs from the original");
+}
+
+/// Backups and members of version 0.1.0 compute this checksum.
+#[test]
+fn the_checksum_of_a_volume_without_holes_stays_as_it_is() {
+    let volume = tempfile::tempdir().unwrap();
+    fs::write(volume.path().join("a"), "text").unwrap();
+    let input = b"5\0\0\0\0\0\0\0\0\x000\0\0\0\0\0\0\0\x04a/\0text";
+    let expected = hex::encode(ring::digest::digest(&ring::digest::SHA256, input));
+    assert_eq!(summary(packed(volume.path()).as_slice()).unwrap().checksum, expected);
+}
+
+#[test]
+fn headers_without_an_end_are_not_read_into_memory() {
+    const LENGTH: u64 = 128 << 20;
+    let mut header = Header::new_gnu();
+    header.set_entry_type(EntryType::GNULongName);
+    header.set_size(LENGTH);
+    header.set_cksum();
+    let mut name = io::repeat(b'a').take(LENGTH);
+    let error = unpack_error(header.as_bytes().as_slice().chain(&mut name));
+    assert!(name.limit() > LENGTH / 2, "{} bytes are left: {error}", name.limit());
+}
