@@ -41,7 +41,7 @@ fn restored(directory: &DataDirectory, found: Found, options: &StoreOptions) -> 
         Store::restore(options.clone(), &state).map_err(|source| {
             let file = directory.snapshot_path(raft.snapshot.mark.index);
             Error::new(ErrorKind::Corrupt, format!("{} is damaged", file.display()))
-                .because(Remedy::Replace.after(source))
+                .because(directory.remedy_for_log().after(source))
         })
     });
     Ok(Restored { store: store.transpose()?, raft })

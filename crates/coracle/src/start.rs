@@ -257,8 +257,9 @@ fn check(options: &ClusterBuilder) -> Result<(), Error> {
     }
     if let Some(directory) = &options.data_dir {
         // One more member would begin with a log of its own, and the others would not know it.
-        let folders = (1..=MEMBERS_MAX).map(|id| directory.join(format!("member-{id}")));
-        let several = folders.filter(|folder| has_log(folder)).count() as u64;
+        let last = (1..=MEMBERS_MAX).rfind(|id| has_log(&directory.join(format!("member-{id}"))));
+        // The number of members is odd. A missing log is reported later, with its remedy.
+        let several = last.map_or(0, |id| if id.is_multiple_of(2) { id + 1 } else { id });
         let is_single = has_log(directory);
         if (is_single && members > 1) || (several > 0 && (members == 1 || several != members)) {
             let message = format!("{} holds a cluster with a different number of members", directory.display());

@@ -46,6 +46,8 @@ pub struct DataDirectory {
     files: Arc<dyn Files>,
     path: PathBuf,
     sealer: Sealer,
+    /// Whether it is the part of one of several members in a data directory.
+    is_shared: bool,
 }
 
 impl DataDirectory {
@@ -88,19 +90,27 @@ impl DataDirectory {
             // Not every file system can, and the folder may have been there for years.
             let _ = files.sync_folder(above);
         }
-        Ok(Self { files, path: path.to_owned(), sealer })
+        Ok(Self { files, path: path.to_owned(), sealer, is_shared: false })
     }
 
     /// A folder of it, with the same keys.
     #[must_use]
     pub fn folder(&self, name: &str) -> Self {
-        Self { files: Arc::clone(&self.files), path: self.path.join(name), sealer: self.sealer.clone() }
+        Self { path: self.path.join(name), ..self.clone() }
     }
 
     /// A member's part of the directory: all of it, or a subfolder if several members share it.
     #[must_use]
     pub fn of_member(&self, id: MemberId, members: u64) -> Self {
-        if members == 1 { self.clone() } else { self.folder(&format!("member-{}", id.0)) }
+        if members == 1 {
+            return self.clone();
+        }
+        Self { is_shared: true, ..self.folder(&format!("member-{}", id.0)) }
+    }
+
+    /// What to do when its member's log or snapshot is damaged or missing.
+    pub fn remedy_for_log(&self) -> Remedy {
+        if self.is_shared { Remedy::Recover } else { Remedy::Replace }
     }
 
     /// Whether the directory is new, or has held a cluster before.

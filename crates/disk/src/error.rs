@@ -105,6 +105,8 @@ pub enum Remedy {
     PutBack,
     /// For the log and its snapshot. An old copy of these would take back the member's votes and acknowledgements.
     Replace,
+    /// The same for a member that shares its data directory with the others.
+    Recover,
     /// For a file in another format.
     OtherVersion,
     /// For a backup.
@@ -123,8 +125,13 @@ impl fmt::Display for Remedy {
         match self {
             Self::PutBack => write!(f, "put the file back from its copy; without one, {}", Self::Replace),
             Self::Replace => f.write_str(
-                "restore a backup (`coracle snapshot restore`), or remove this member from its cluster and join with an \
-                 empty directory; keep the old directory, which has the volumes",
+                "if the other members have a majority, remove this one (`coracle members remove`) and join with an empty \
+                 directory; otherwise run `coracle recover` on another member, or restore a backup (`coracle snapshot \
+                 restore`) if there is none; keep the old directory, which has the volumes",
+            ),
+            Self::Recover => f.write_str(
+                "run `coracle recover --force-new-cluster` on this data directory, which continues with the newest log of \
+                 the other members and deletes no volume",
             ),
             Self::OtherVersion => f.write_str("use the version of Coracle that wrote it"),
             Self::OtherBackup => f.write_str("check the key and the version of Coracle, or use another backup"),

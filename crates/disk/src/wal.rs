@@ -219,7 +219,7 @@ pub(crate) fn lock_at(files: &dyn Files, path: &Path) -> Result<LogLock, Error> 
     })
 }
 
-/// Everything in a log; `None` when it has nothing.
+/// Everything in a log; `None` when its file is not there.
 fn contents(log: &mut LogFile, directory: &DataDirectory) -> Result<Option<Contents>, Error> {
     let path = directory.log_path();
     log.read(directory.sealer()).map_err(|source| match source {
@@ -229,9 +229,10 @@ fn contents(log: &mut LogFile, directory: &DataDirectory) -> Result<Option<Conte
             Error::new(ErrorKind::Corrupt, message).advise(Remedy::OtherVersion)
         }
         ReadError::Io(source) => Error::file("read", &path, source),
-        ReadError::Damaged(_) => Error::new(ErrorKind::Corrupt, format!("cannot read {}", path.display()))
-            .because(source)
-            .advise(Remedy::Replace),
+        ReadError::Damaged(_) | ReadError::Truncated(_) => {
+            let error = Error::new(ErrorKind::Corrupt, format!("cannot read {}", path.display()));
+            error.because(source).advise(directory.remedy_for_log())
+        }
     })
 }
 
@@ -252,8 +253,8 @@ pub(crate) fn reseal(directory: &DataDirectory, log: &mut LogFile) -> Result<(),
 pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Result<(), Error> {
     let path = directory.log_path();
     if life == Life::Known && !directory.files().is_there(&path) {
-        let message = format!("{} is missing: put it back from its copy", path.display());
-        return Err(Error::new(ErrorKind::Corrupt, message));
+        let message = format!("{} is missing", path.display());
+        return Err(Error::new(ErrorKind::Corrupt, message).advise(directory.remedy_for_log()));
     }
     let mut log = lock(directory)?;
     let contents = contents(&mut log, directory)?;
@@ -266,9 +267,6 @@ pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Resul
                 keys.display()
             );
             Err(Error::new(ErrorKind::Corrupt, message))
-        }
-        Life::Known if contents.is_none() => {
-            Err(Error::new(ErrorKind::Corrupt, format!("{} is empty: put it back from its copy", path.display())))
         }
         Life::Known => Ok(()),
         Life::New => {
@@ -324,10 +322,10 @@ pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opene
         remove_snapshots(directory, |name| name.ends_with(UNFINISHED));
         return Ok(Opened { log, member, found: None });
     }
-    raft.check().map_err(|why| corrupt("is damaged".into()).because(why).advise(Remedy::Replace))?;
+    raft.check().map_err(|why| corrupt("is damaged".into()).because(why).advise(directory.remedy_for_log()))?;
     let state = match raft.snapshot.mark.index {
         0 => None,
-        index => Some(load_snapshot(directory, index).map_err(|error| error.advise(Remedy::Replace))?),
+        index => Some(load_snapshot(directory, index).map_err(|error| error.advise(directory.remedy_for_log()))?),
     };
     log.make_durable().map_err(|source| Error::file("write", &path, source))?;
     // No snapshot is being saved now. Any other is the leftover of a process that ended before the log named it.

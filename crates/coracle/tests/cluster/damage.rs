@@ -121,7 +121,8 @@ async fn a_truncated_or_missing_log_or_snapshot_is_refused_with_the_way_out() {
 async fn a_truncated_log_of_one_of_three_members_is_refused_and_the_advice_keeps_every_write() {
     let data = used(3).await;
     let log = data.path().join("member-3/raft.log");
-    check_losses_are_refused(3, data.path(), &log, &truncations(&log), "coracle recover").await;
+    check_losses_are_refused(3, data.path(), &log, &truncations(&log), "--force-new-cluster` on this data directory")
+        .await;
 
     fs::File::options().write(true).open(&log).unwrap().set_len(1024).unwrap();
     coracle::recover(data.path(), None).unwrap();

@@ -67,6 +67,9 @@ pub(super) enum ReadError {
     /// The log is damaged. The text gives the defect and its place.
     #[error("{0}")]
     Damaged(String),
+    /// The file ends at this byte, where no crash can have ended it.
+    #[error("it was truncated to {0} bytes, so it may lack acknowledged writes")]
+    Truncated(u64),
     /// The log has another format.
     #[error("its format is {0}")]
     Format(u8),
@@ -169,15 +172,12 @@ impl LogFile {
         self.lock.clone()
     }
 
-    /// Everything in it; `None` when it is not there or has nothing. Later writes follow these contents.
+    /// Everything in it; `None` when it is not there. Later writes follow these contents.
     pub(super) fn read(&mut self, sealer: &Sealer) -> Result<Option<Contents>, ReadError> {
         let file = match self.files.open(&self.path, Access::Read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened?,
         };
-        if file.length()? == 0 {
-            return Ok(None);
-        }
         let (mut scan, first) = Scan::begin(file)?;
         let number = preamble(&first)?;
         let is_sealed = |bytes: &[u8]| sealer.has_sealed(bytes);
@@ -297,16 +297,19 @@ impl LogFile {
         }
         let frame = frame(&sealer.seal(&purpose(self.next), &wire::encode(&batches)))?;
         let offset = self.end;
-        self.grow(offset + frame.len() as u64 + RESERVE)?;
-        if offset + frame.len() as u64 > self.length {
+        let end = offset + frame.len() as u64;
+        self.grow(end + RESERVE)?;
+        // The sector after the last record tells a complete log from a truncated one.
+        let needed = end + SECTOR as u64;
+        if needed > self.length {
             return Err(CommitError::Full);
         }
-        self.reach(offset + frame.len() as u64)?;
+        self.reach(needed)?;
         let out = self.out()?;
         out.seek(SeekFrom::Start(offset))?;
         out.write_all(&frame)?;
         out.sync()?;
-        self.end += frame.len() as u64;
+        self.end = end;
         self.note(offset, batches);
         if batches.iter().any(|batch| batch.restart || batch.compact_to.is_some()) {
             self.leave_behind(sealer)?;

@@ -3,6 +3,9 @@
 //! When the power goes, a disk may have written any of a record's sectors, and one of them only up to some byte. The unwritten parts
 //! still hold zeros, which were durable before the record was begun. So a record was cut short if one of its sectors is without its mark.
 //! It is damaged if it has all of them and cannot be opened.
+//!
+//! At least one more sector follows the last record, and is durable before that record is begun. So no crash leaves a file that ends
+//! inside a record or right after one. Such a file was truncated, and may have lost any number of records.
 
 use std::io::{self, BufReader, Read as _};
 
@@ -68,7 +71,7 @@ impl Scan {
         let length = file.length()?;
         let input = BufReader::with_capacity(BUFFER, file);
         let mut scan = Self { input, at: SECTOR as u64, read: 0, written: 0, length };
-        let first = scan.sector()?.ok_or_else(|| ReadError::Damaged("it is too short to be a log".into()))?;
+        let first = scan.sector()?.ok_or(ReadError::Truncated(length))?;
         Ok((scan, first))
     }
 
@@ -95,12 +98,15 @@ impl Scan {
     /// The record that begins here, if it was written to its end.
     fn record(&mut self) -> Result<Option<Vec<u8>>, ReadError> {
         let offset = self.read;
-        let Some(first) = self.sector()?.filter(has_mark) else { return Ok(None) };
+        let Some(first) = self.sector()? else { return Err(ReadError::Truncated(self.length)) };
+        if !has_mark(&first) {
+            return Ok(None);
+        }
         let length = length(&first);
         let length = length.ok_or_else(|| ReadError::Damaged(format!("the record at byte {offset} has no length")))?;
         let whole = framed(length);
         if whole as u64 > self.length - offset {
-            return Ok(None);
+            return Err(ReadError::Truncated(self.length));
         }
         let mut sealed = Vec::with_capacity(whole);
         sealed.extend_from_slice(&first[HEAD..BODY]);

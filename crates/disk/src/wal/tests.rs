@@ -300,8 +300,7 @@ fn a_log_that_is_missing_empty_or_without_its_keys_is_not_made_anew() {
     let (_folder, directory) = directory();
     let path = directory.log_path();
     let known = |life| prepare(&directory, MemberId(1), life).map_err(|error| error.to_string());
-    let back = "put it back from its copy";
-    assert_eq!(known(Life::Known), Err(format!("{} is missing: {back}", path.display())));
+    assert_eq!(known(Life::Known), Err(format!("{} is missing", path.display())));
     known(Life::New).unwrap();
     known(Life::Known).unwrap();
     known(Life::New).unwrap();
@@ -311,7 +310,7 @@ fn a_log_that_is_missing_empty_or_without_its_keys_is_not_made_anew() {
     let keys = known(Life::New).unwrap_err();
     assert!(keys.ends_with("ca.key back from its copy"), "{keys}");
     fs::write(&path, b"").unwrap();
-    assert_eq!(known(Life::Known), Err(format!("{} is empty: {back}", path.display())));
+    assert_eq!(known(Life::Known), Err(format!("cannot read {}", path.display())));
 }
 
 #[test]
