@@ -14,6 +14,7 @@ use coracle_api::ObjectKey;
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::{FOLDER, attribute};
 use coracle_disk::folders::{create_private_dir, remove_dir};
+use coracle_disk::remove_durably;
 use coracle_engine::member_controller::{FolderCall, Found, MoveCall, VolumeFolders, VolumeMoves};
 use futures_util::{TryFutureExt as _, stream};
 use http::Method;
@@ -89,8 +90,10 @@ impl Volumes {
             MoveCall::Tidy(id) => {
                 let files = upload_file(&root, &id).into_iter().chain([root.join(RESTORED).join(&name)]);
                 let files: Vec<PathBuf> = files.filter(|file| file.exists()).collect();
-                blocking(move || remove_dir(&staging).and_then(|()| files.iter().try_for_each(|file| unlink(file))))
-                    .await
+                blocking(move || {
+                    remove_dir(&staging).and_then(|()| files.iter().try_for_each(|file| remove_durably(file)))
+                })
+                .await
             }
             MoveCall::Remove => folders.call(FolderCall::Remove(folder)).await.map(drop),
         };
@@ -140,7 +143,9 @@ impl Volumes {
                 return Err(io::Error::other("an earlier piece is missing, or the archive is too large"));
             }
             // The node verifies the whole archive later, so a piece need not be durable.
-            file.seek(SeekFrom::Start(offset)).and_then(|_| file.write_all(&piece)).inspect_err(|_| drop(unlink(&path)))
+            file.seek(SeekFrom::Start(offset))
+                .and_then(|_| file.write_all(&piece))
+                .inspect_err(|_| drop(remove_durably(&path)))
         });
         written.await.map_err(|error| error.to_string())
     }
@@ -169,12 +174,6 @@ fn after_start(root: &Path) -> BTreeSet<String> {
     }
     let marks = fs::read_dir(root.join(RESTORED)).into_iter().flatten().flatten();
     marks.filter_map(|mark| mark.file_name().into_string().ok()).collect()
-}
-
-/// Removes a file durably.
-fn unlink(file: &Path) -> io::Result<()> {
-    fs::remove_file(file)?;
-    coracle_os::disk::sync_folder(file.parent().unwrap_or(file))
 }
 
 /// Makes the staged files a volume's folder, durably. An existing folder may hold the only copy of something, so it gets another name.
@@ -230,11 +229,8 @@ impl Folders {
             }
             FolderCall::Remove(folder) => {
                 self.remove(folder.clone()).await?;
-                blocking(move || match fs::remove_file(claims::claim_file(&folder)) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                    removed => removed,
-                })
-                .await?;
+                // The record is in the same directory, so this also makes the volume's removal durable.
+                blocking(move || remove_durably(&claims::claim_file(&folder))).await?;
             }
         }
         Ok(Found::default())

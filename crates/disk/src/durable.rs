@@ -85,6 +85,22 @@ pub fn move_into_place(from: &Path, to: &Path) -> io::Result<()> {
     sync_and_rename(&Machine, &mut *Machine.open(from, Access::Change)?, from, to)
 }
 
+/// Removes a file, so that a power cut brings back neither it nor anything else that was removed from its directory.
+///
+/// A missing file is no error. The call still syncs the directory, because an earlier process may have been killed before its sync.
+///
+/// # Errors
+///
+/// When the disk fails, or this user may not remove the file.
+pub fn remove_durably(path: &Path) -> io::Result<()> {
+    let ignore_missing = |result: io::Result<()>| match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    };
+    ignore_missing(fs::remove_file(path))?;
+    ignore_missing(Machine.sync_folder(folder_of(path)))
+}
+
 /// The temporary name of the file that will replace `path`. It is always the same, so leftovers of crashes do not pile up.
 pub(crate) fn temporary(path: &Path) -> PathBuf {
     path.with_added_extension("coracle-unfinished")

@@ -21,7 +21,7 @@ pub use backup::{
 pub use data_directory::{
     DataDirectory, Life, MARK, check_vacant, create_whole, delete_data, has_log, lock_members, rotate_keys,
 };
-pub use durable::{NewFile, move_into_place, write_file};
+pub use durable::{NewFile, move_into_place, remove_durably, write_file};
 pub use error::{Error, ErrorKind, Remedy};
 pub use memory_disk::MemoryDisk;
 pub use seal::Sealer;

@@ -212,6 +212,14 @@ fn a_deleted_volume_keeps_its_finalizer_until_its_own_folder_is_gone() {
 }
 
 #[test]
+fn the_removal_of_a_directory_that_is_gone_already_is_made_durable_before_the_finalizer_goes() {
+    let metadata = json!({"finalizers": [FOLDER], "deletionTimestamp": "2026-01-01T00:00:00Z"});
+    let (mut driver, key) = folders(json!({"metadata": metadata, "spec": {"persistentVolumeReclaimPolicy": "Delete"}}));
+    driver.call(Input::Wake);
+    assert_eq!(driver.call(found(&key, None)), FolderCall::Remove("/data/volumes/v".into()));
+}
+
+#[test]
 fn a_start_from_zero_gives_up_after_eight_refusals() {
     let (mut driver, key) = (Driver::new(ScaleFromZero::default()), ObjectKey::new(DEPLOYMENTS, "default", "web"));
     driver.put(&key, json!({"metadata": {"annotations": {ANNOTATION: "5s"}}, "spec": {"replicas": 0}}), &[]);

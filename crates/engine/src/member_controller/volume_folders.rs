@@ -32,7 +32,7 @@ pub enum FolderCall {
         /// `NAMESPACE/NAME`; empty for a free volume.
         claim: String,
     },
-    /// Removes a folder, its files and that record.
+    /// Removes a folder, its files and that record, durably. They need not exist.
     Remove(PathBuf),
 }
 
@@ -77,7 +77,7 @@ impl MemberController for VolumeFolders {
         let recorded = recorded.filter(|path| path.ends_with(&tail));
         volume.call(FolderCall::Find { tail, recorded: recorded.clone() }, |volume, found| {
             if volume.is_going() && !volume.has(VOLUME_PROTECTION) {
-                volume.release(found.existing)
+                volume.release(found)
             } else {
                 volume.keep(found, recorded)
             }
@@ -102,15 +102,17 @@ impl Volume {
     }
 
     /// Removes the folder where the reclaim policy says so, and then the finalizer.
-    fn release(self, folder: Option<PathBuf>) -> Step<VolumeFolders> {
+    fn release(self, found: Found) -> Step<VolumeFolders> {
         if !self.has(FOLDER) {
             return self.clear_failure();
         }
         let release = |volume: Self| volume.patch_metadata("$deleteFromPrimitiveList/finalizers", json!([FOLDER]));
-        match folder.filter(|_| self.value["spec"]["persistentVolumeReclaimPolicy"] == "Delete") {
-            Some(folder) => self.call(FolderCall::Remove(folder), move |volume, _| release(volume)),
-            None => release(self),
+        if self.value["spec"]["persistentVolumeReclaimPolicy"] != "Delete" {
+            return release(self);
         }
+        // A directory that is gone may return after a power cut, if the process that removed it was killed before its sync.
+        let folder = found.existing.unwrap_or(found.own);
+        self.call(FolderCall::Remove(folder), move |volume, _| release(volume))
     }
 
     /// Makes the folder of a new volume, and records the path of a new or moved one.
