@@ -24,6 +24,9 @@ pub const MOVE: &str = "coracle.dev/move";
 pub const MOVE_FAILED: &str = "coracle.dev/move-failed";
 /// The annotation of a moved volume with its former node, until that node has removed the old folder.
 pub const MOVED_FROM: &str = "coracle.dev/moved-from";
+/// The annotation of a local volume that was created for a restore. No pod starts with the volume until a restore has filled it.
+/// A new volume inherits the annotation from its claim, so it is never without it.
+pub const AWAITS_RESTORE: &str = "coracle.dev/awaits-restore";
 /// The annotation of a claim with the node that the scheduler chose for its first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The annotation that tells a binding of the control plane from a user's own.
@@ -155,6 +158,19 @@ impl<'a> PersistentVolume<'a> {
     /// The volume's pending move, if it has a valid one.
     pub fn pending_move(self) -> Option<Move> {
         serde_json::from_str(self.metadata().annotations().get(MOVE)?).ok()
+    }
+
+    /// Whether the volume is empty because the restore that it was created for has not succeeded yet.
+    pub fn awaits_restore(self) -> bool {
+        self.metadata().annotations().get(AWAITS_RESTORE).is_some()
+    }
+
+    /// Why no pod may start with the volume now. The text continues a sentence about the volume or its claim.
+    pub fn why_unavailable(self) -> Option<String> {
+        if let Some(order) = self.pending_move() {
+            return Some(format!("is being moved to node {:?}", order.to));
+        }
+        self.awaits_restore().then(|| "is empty, and waits for `coracle volume restore` to succeed".to_owned())
     }
 
     /// Whether `spec.claimRef` means this claim, and not an earlier one of the same name.

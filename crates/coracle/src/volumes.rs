@@ -176,11 +176,12 @@ fn after_start(root: &Path) -> BTreeSet<String> {
     marks.filter_map(|mark| mark.file_name().into_string().ok()).collect()
 }
 
-/// Makes the staged files a volume's folder, durably. An existing folder may hold the only copy of something, so it gets another name.
+/// Makes the staged files a volume's folder, durably. Earlier files may be the only copy of something, so their folder gets another name.
 pub(crate) fn install(staging: &Path, folder: &Path) -> io::Result<()> {
     folder.parent().map_or(Ok(()), create_private_dir)?;
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-    let aside = folder.exists().then(|| folder.with_added_extension(format!("replaced-{now}")));
+    let is_empty = fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none());
+    let aside = (folder.exists() && !is_empty).then(|| folder.with_added_extension(format!("replaced-{now}")));
     if let Some(aside) = &aside {
         fs::rename(folder, aside)?;
         claims::record(aside, &fs::read_to_string(claims::claim_file(folder)).unwrap_or_default());

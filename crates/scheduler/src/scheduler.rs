@@ -77,7 +77,7 @@ impl Scheduler {
         // Each decision reads these objects from its view.
         let is_read = |object: &Arc<Object>| match &object.key().resource {
             resource if *resource == PERSISTENT_VOLUMES => {
-                PersistentVolume(&object.value(None)).pending_move().is_some()
+                PersistentVolume(&object.value(None)).why_unavailable().is_some()
             }
             resource => *resource == IMAGES || *resource == RUNTIME_CLASSES,
         };

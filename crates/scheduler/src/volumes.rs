@@ -92,8 +92,8 @@ impl Volumes {
                     && named.as_ref().is_none_or(|key| key == stored.key())
             };
             if let Some(own) = reserved_for(&storage::claim_attribute(key)).find(is_own) {
-                if let Some(order) = PersistentVolume(&own.1).pending_move() {
-                    return Err(format!("persistentvolumeclaim {name:?} is being moved to node {:?}", order.to));
+                if let Some(why) = PersistentVolume(&own.1).why_unavailable() {
+                    return Err(format!("persistentvolumeclaim {name:?} {why}"));
                 }
                 volumes.fixed.push((Arc::clone(name), Volume::of(own)));
                 continue;

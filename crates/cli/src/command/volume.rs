@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle::api::storage::{FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, SELECTED_NODE};
+use coracle::api::storage::{AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, SELECTED_NODE};
 use coracle::api::typed::{Node, PersistentVolume};
 use http::Method;
 use serde_json::{Value, json};
@@ -100,18 +100,22 @@ async fn restore(claim: &Claim, (file, key): (&Path, &BackupKey), to: Option<Str
     let volume = volume_of(&connection, claim).await?;
     check(&connection, &volume, &order.to).await?;
     give(&connection, &volume, &order).await?;
-    wait(&connection, claim, &order).await?;
+    let volume = wait(&connection, claim, &order).await?;
+    if PersistentVolume(&volume).awaits_restore() {
+        // A node of an earlier version does not know the annotation, and leaves it.
+        annotate(&connection, &volume, json!({AWAITS_RESTORE: null})).await?;
+    }
     say(&format!("The claim {} is restored on node {}, and its files are verified.", claim.name, order.to));
-    if let Some(folder) = annotation(&before, FOLDER) {
+    if let Some(folder) = annotation(&before, FOLDER).filter(|_| !PersistentVolume(&before).awaits_restore()) {
         let suffix = if node_of(&before) == order.to { ".replaced-*" } else { "" };
         say(&format!("Its earlier files stay in {folder}{suffix} on node {} until you delete them.", node_of(&before)));
     }
     Ok(())
 }
 
-/// Gives a claim an empty volume on a node. A claim that is gone is created as the backup has it.
+/// Gives a claim an empty volume on a node, which no pod can use before the restore. A claim that is gone is created as the backup has it.
 async fn bind(connection: &Connection, claim: &Claim, saved: &Value, exists: bool, node: &str) -> Result<()> {
-    let mut object = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
+    let mut object = json!({"metadata": {"annotations": {SELECTED_NODE: node, AWAITS_RESTORE: "true"}}});
     if exists {
         connection.json(Method::PATCH, &claim_path(claim), MERGE, &object).await?;
     } else {
@@ -130,7 +134,9 @@ async fn bind(connection: &Connection, claim: &Claim, saved: &Value, exists: boo
         match volume_of(connection, claim).await {
             // The node's own writes to a new volume would conflict with the order.
             Ok(volume) if annotation(&volume, FOLDER).is_some() && volume["status"]["phase"] == "Bound" => {
-                return Ok(());
+                // The volume has inherited the annotation. A copy of the claim's manifest must not wait for a restore.
+                let patch = json!({"metadata": {"annotations": {AWAITS_RESTORE: null}}});
+                return connection.json(Method::PATCH, &claim_path(claim), MERGE, &patch).await.map(drop);
             }
             _ if began.elapsed() < SHORT_WAIT => tokio::time::sleep(POLL).await,
             _ => bail!("the claim gets no volume; ask `coracle why pvc/{} -n {}`", claim.name, claim.namespace),
@@ -163,6 +169,10 @@ async fn wait(connection: &Connection, claim: &Claim, order: &Move) -> Result<Va
         if PersistentVolume(&volume).pending_move().as_ref() != Some(order) {
             let why = annotation(&volume, MOVE_FAILED).or((node_of(&volume) != order.to).then_some("it was cancelled"));
             if let Some(why) = why {
+                ensure!(
+                    !PersistentVolume(&volume).awaits_restore(),
+                    "the claim {name} is still empty, and its pods wait until a restore succeeds: {why}"
+                );
                 bail!("the claim {name} stays on node {} with its files: {why}", node_of(&volume));
             }
             return Ok(volume);

@@ -1,7 +1,7 @@
 //! A new volume for a claim that no existing volume serves, or the Event that says why the claim waits.
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
-use coracle_api::storage::{LOCAL_DRIVER, NO_PROVISIONER, SELECTED_NODE, affinity_to, attribute};
+use coracle_api::storage::{AWAITS_RESTORE, LOCAL_DRIVER, NO_PROVISIONER, SELECTED_NODE, affinity_to, attribute};
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
@@ -79,7 +79,7 @@ fn emptiest_node<'a>(view: &'a View, class: StorageClass<'_>) -> Option<&'a str>
 
 fn local_volume(object: &Object, claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>, node: &str) -> Vec<Action> {
     let name = format!("pvc-{}", claim.metadata().uid());
-    let volume = json!({
+    let mut volume = json!({
         "kind": "PersistentVolume", "apiVersion": "v1",
         "metadata": {"name": name, "annotations": {PROVISIONED_BY: LOCAL_DRIVER}},
         "spec": {
@@ -92,6 +92,9 @@ fn local_volume(object: &Object, claim: PersistentVolumeClaim<'_>, class: Storag
             "storageClassName": class.metadata().name(),
         },
     });
+    if let Some(value) = claim.metadata().annotations().get(AWAITS_RESTORE) {
+        volume["metadata"]["annotations"][AWAITS_RESTORE] = value.into();
+    }
     let create = Action::Create { key: ObjectKey::new(PERSISTENT_VOLUMES, "", &name), object: volume };
     create.then(notice(object, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"))).into()
 }

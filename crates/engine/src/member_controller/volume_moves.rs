@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
-use coracle_api::storage::{self, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute};
+use coracle_api::storage::{self, AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
 use coracle_controllers::Watch;
@@ -127,6 +127,11 @@ impl VolumeMoves {
     fn carry_out(&mut self, view: &View, volume: Arc<Object>, order: Move) -> Next {
         let (key, from) = (volume.key().clone(), volume.attribute(attribute::NODE).to_owned());
         let mut pods = users(view, &volume);
+        let awaits_restore = PersistentVolume(&volume.value(None)).awaits_restore();
+        if awaits_restore {
+            // No pod has mounted the volume yet, so those on this node just keep waiting.
+            pods.retain(|pod| pod.attribute("spec.nodeName") != self.node);
+        }
         if !self.running.contains_key(&key)
             && let Some(why) = refusal(view, &volume, &order, &pods)
         {
@@ -163,7 +168,10 @@ impl VolumeMoves {
         };
         // A pod that was bound to the old node meanwhile would wait there for good.
         pods.retain(|pod| pod.attribute("spec.nodeName") != self.node && pod.metadata().deletion_timestamp.is_none());
-        let switch = self.switch(&folder, Some(from.as_str()).filter(|_| !order.restores));
+        let mut switch = self.switch(&folder, Some(from.as_str()).filter(|_| !order.restores));
+        if awaits_restore && order.restores {
+            switch["metadata"]["annotations"][AWAITS_RESTORE] = Value::Null;
+        }
         Step::request(patch_request(&volume, switch), move |_, _, response| {
             if response.is_success() { delete_all(pods) } else { Step::end(Requeue::Retry) }
         })

@@ -10,7 +10,7 @@ use coracle_api::interfaces::{IMAGE_IMPORTS, LABEL_PREFIX};
 use coracle_api::json::items;
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS};
 use coracle_api::scale_to_zero::{self, Scaled};
-use coracle_api::storage::{self, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute};
+use coracle_api::storage::{self, AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Reason, Request, Status, Uid, UserInfo};
 use coracle_apiserver::{Ranges, ServerOptions};
@@ -209,7 +209,8 @@ fn check_volume(node: &str, volume: &Object, rest: &[&str], body: &mut Value) ->
                 None => has_only(annotations, &[MOVE, MOVE_FAILED]),
                 Some(spec) => {
                     *spec == here
-                        && has_only(annotations, &[FOLDER, MOVE, MOVE_FAILED, MOVED_FROM])
+                        && has_only(annotations, &[AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM])
+                        && annotations.get(AWAITS_RESTORE).is_none_or(|value| value.is_null() && order.restores)
                         && annotations.get(MOVED_FROM).is_none_or(|from| from == holder && !order.restores)
                 }
             };

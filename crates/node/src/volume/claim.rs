@@ -61,8 +61,8 @@ pub(super) fn source(
     if !host_paths {
         return Err("a node under virtual time has no persistent volumes".into());
     }
-    if let Some(order) = volume.pending_move() {
-        return Err(format!("the volume is being moved to node {:?}", order.to));
+    if let Some(why) = volume.why_unavailable() {
+        return Err(format!("the volume {why}"));
     }
     if volume.status().reason() == storage::FOLDER_FAILED && !volume.status().message().is_empty() {
         return Err(volume.status().message().to_owned());
