@@ -2,6 +2,9 @@
 //!
 //! A pod may change the folder while it is read, and may be hostile. So all paths resolve inside the folder, and no link is followed.
 
+mod contents;
+mod entries;
+
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
@@ -14,11 +17,14 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tar::{EntryType, Header};
 
+use self::contents::{Checksum, Contents};
+use self::entries::Reader;
+
 /// The names at the top of an archive.
 pub(crate) const FILES: &str = "files";
 const SUMMARY: &str = "summary";
 
-/// The most bytes of an archive. A hole in a file counts in full.
+/// The most bytes of an archive. The holes of sparse files do not count.
 pub(crate) const BYTES_MAX: u64 = 1 << 40;
 /// The most files, folders and links of a volume.
 const ENTRIES_MAX: usize = 4_000_000;
@@ -46,14 +52,18 @@ pub(crate) fn sentence(error: &io::Error) -> String {
     error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
-/// Writes the archive of a folder. It keeps modes, owners, times of files, and links. It leaves out sockets, pipes and devices.
+/// Writes the archive of a folder. It keeps modes, owners, times of files, links, and holes. It leaves out sockets, pipes and devices.
 ///
 /// # Errors
 ///
 /// Only when `out` fails. The summary has any other failure.
 pub(crate) fn pack(folder: &Path, out: &mut dyn Write) -> io::Result<Summary> {
+    pack_with(folder, out, Checksum::new())
+}
+
+fn pack_with(folder: &Path, out: &mut dyn Write, checksum: Checksum) -> io::Result<Summary> {
     let (mut tar, mut summary) = (tar::Builder::new(out), Summary::default());
-    if let Err(error) = add_files(folder, &mut tar, &mut summary) {
+    if let Err(error) = add_files(folder, &mut tar, checksum, &mut summary) {
         let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
         let advice = if is_refused { "; only root reads the files of a container's other users" } else { "" };
         summary.error = Some(format!("{error}{advice}"));
@@ -67,9 +77,15 @@ pub(crate) fn pack(folder: &Path, out: &mut dyn Write) -> io::Result<Summary> {
     tar.finish().map(|()| summary)
 }
 
-fn add_files(folder: &Path, tar: &mut tar::Builder<&mut dyn Write>, summary: &mut Summary) -> io::Result<()> {
+fn add_files(
+    folder: &Path,
+    tar: &mut tar::Builder<&mut dyn Write>,
+    mut sum: Checksum,
+    summary: &mut Summary,
+) -> io::Result<()> {
     let top = Dir::open_ambient_dir(folder, cap_std::ambient_authority())?;
-    let (mut sum, mut bytes, mut first_names) = (Context::new(&SHA256), 0_u64, BTreeMap::<_, PathBuf>::new());
+    let mut bytes = 0_u64;
+    let mut first_names = BTreeMap::<_, PathBuf>::new();
     let before = walk(&top, |path, found| {
         let (Facts { mode, owner, inode }, name) = (facts(found), Path::new(FILES).join(path));
         let mut header = Header::new_gnu();
@@ -90,34 +106,31 @@ fn add_files(folder: &Path, tar: &mut tar::Builder<&mut dyn Write>, summary: &mu
         };
         let file = (kind == EntryType::Regular).then(|| open(&top, path)).transpose()?;
         let length = if file.is_some() { found.len() } else { 0 };
-        // The headers of an entry take less than this.
-        bytes = bytes.saturating_add(length).saturating_add(16 << 10);
-        if bytes > BYTES_MAX {
-            return Err(io::Error::other(format!("the volume has more than {BYTES_MAX} bytes")));
-        }
         if owner.0 != own_user() && summary.owners.len() < 2 {
             summary.owners.insert(owner.0);
         }
         header.set_entry_type(kind);
-        header.set_size(length);
-        sum.update(&[kind.as_byte()]);
-        sum.update(&length.to_be_bytes());
+        sum.add(&[kind.as_byte()]);
+        sum.add(&length.to_be_bytes());
         for path in [Some(path), target.as_deref()].into_iter().flatten() {
-            add_path(&mut sum, path);
+            sum.add(&path_bytes(path));
+        }
+        let contents = file.map(|file| Contents::new(file.into_std(), length, &mut header, &mut sum)).transpose()?;
+        // The headers of an entry take less than this, apart from the ranges of a sparse file.
+        bytes = bytes.saturating_add(header.entry_size()?).saturating_add(16 << 10);
+        if bytes > BYTES_MAX {
+            return Err(io::Error::other(format!("the volume has more than {BYTES_MAX} bytes")));
         }
         if let Some(Entry::Vacant(first)) = first {
             first.insert(name.clone());
         }
-        match (target, file) {
+        match (target, contents) {
             (Some(target), _) => tar.append_link(&mut header, name, target),
-            // The header has promised a length, also for a file that shrinks now.
-            (_, Some(file)) => {
-                tar.append_data(&mut header, name, Summed(file.chain(io::repeat(0)).take(length), &mut sum))
-            }
+            (_, Some(contents)) => tar.append_data(&mut header, name, contents),
             _ => tar.append_data(&mut header, name, io::empty()),
         }
     })?;
-    summary.checksum = hex::encode(sum.finish());
+    summary.checksum = sum.finish();
     summary.has_changed = walk(&top, |_, _| Ok(()))? != before;
     Ok(())
 }
@@ -128,7 +141,7 @@ fn walk(top: &Dir, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) ->
     while let Some(path) = waiting.pop() {
         let mut step = || -> io::Result<()> {
             let found = top.symlink_metadata(&path)?;
-            add_path(&mut stamps, &path);
+            stamps.update(&path_bytes(&path));
             stamps.update(format!("{} {:?}", found.len(), found.modified()?).as_bytes());
             visit(&path, &found)?;
             let first = waiting.len();
@@ -155,22 +168,15 @@ fn walk(top: &Dir, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) ->
     Ok(stamps.finish().as_ref().to_vec())
 }
 
-/// Adds a path by its components, because an archive does not keep a `.` or a double `/`.
-fn add_path(sum: &mut Context, path: &Path) {
+/// A path for a digest. It goes by components, because an archive does not keep a `.` or a double `/`.
+fn path_bytes(path: &Path) -> Vec<u8> {
+    let mut bytes = Vec::new();
     for part in path.components().filter(|part| *part != Component::CurDir) {
-        sum.update(part.as_os_str().as_encoded_bytes());
-        sum.update(b"/");
+        bytes.extend_from_slice(part.as_os_str().as_encoded_bytes());
+        bytes.push(b'/');
     }
-    sum.update(b"\0");
-}
-
-/// A reader that adds its bytes to a digest.
-struct Summed<'a, R>(R, &'a mut Context);
-
-impl<R: Read> Read for Summed<'_, R> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.0.read(into).inspect(|count| self.1.update(&into[..*count]))
-    }
+    bytes.push(0);
+    bytes
 }
 
 /// Unpacks an archive into the new folder `staging`, reads the files again, and compares them with the summary.
@@ -178,10 +184,7 @@ impl<R: Read> Read for Summed<'_, R> {
 pub(crate) fn unpack(archive: impl Read, staging: &Path) -> io::Result<Summary> {
     remove_dir(staging)?;
     create_private_dir(staging)?;
-    let mut tar = tar::Archive::new(archive.take(BYTES_MAX));
-    tar.set_preserve_permissions(true);
-    tar.set_preserve_ownerships(cfg!(unix) && own_user() == 0);
-    let verified = tar.unpack(staging).and_then(|()| {
+    let verified = Reader::new(archive).unpack(staging).and_then(|has_sparse_files| {
         // A worker may be the sender, and a link would make another folder of this machine the volume.
         let found = |name| staging.join(name).symlink_metadata().ok();
         found(SUMMARY).filter(std::fs::Metadata::is_file).ok_or_else(incomplete)?;
@@ -192,7 +195,7 @@ pub(crate) fn unpack(archive: impl Read, staging: &Path) -> io::Result<Summary> 
                 "some files belong to user {owner}, and only root can give them that owner"
             )));
         }
-        let found = pack(&staging.join(FILES), &mut io::sink())?;
+        let found = pack_with(&staging.join(FILES), &mut io::sink(), Checksum::for_copy(has_sparse_files))?;
         match found.error {
             Some(why) => Err(io::Error::other(why)),
             None if found.checksum == summary.checksum => Ok(summary),
@@ -204,9 +207,10 @@ pub(crate) fn unpack(archive: impl Read, staging: &Path) -> io::Result<Summary> 
 
 /// The summary of a complete archive.
 pub(crate) fn summary(archive: impl Read) -> io::Result<Summary> {
-    for entry in tar::Archive::new(archive).entries()? {
+    let mut reader = Reader::new(archive);
+    for entry in reader.entries()? {
         let entry = entry?;
-        if *entry.path_bytes() == *SUMMARY.as_bytes() {
+        if entry.header().entry_type().is_file() && *entry.path_bytes() == *SUMMARY.as_bytes() {
             return read_summary(entry);
         }
     }

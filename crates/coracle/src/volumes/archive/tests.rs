@@ -106,3 +106,28 @@ fn headers_without_an_end_are_not_read_into_memory() {
     let error = unpack_error(header.as_bytes().as_slice().chain(&mut name));
     assert!(name.limit() > LENGTH / 2, "{} bytes are left: {error}", name.limit());
 }
+
+#[test]
+fn directories_keep_their_modes_whether_they_are_empty_or_forbid_writing() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let modes = [("a/empty", 0o750), ("a/z", 0o711), ("a", 0o555), ("b", 0o700)];
+    let volume = tempfile::tempdir().unwrap();
+    for (directory, _) in modes {
+        fs::create_dir_all(volume.path().join(directory)).unwrap();
+    }
+    fs::write(volume.path().join("a/file"), "text").unwrap();
+    for (directory, mode) in modes {
+        fs::set_permissions(volume.path().join(directory), fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let node = tempfile::tempdir().unwrap();
+    unpack(packed(volume.path()).as_slice(), node.path()).unwrap();
+    let files = node.path().join(FILES);
+    for (directory, mode) in modes {
+        assert_eq!(fs::metadata(files.join(directory)).unwrap().mode() & 0o777, mode, "{directory}");
+    }
+    // Only root could remove the temporary directories otherwise.
+    for top in [volume.path(), &files] {
+        fs::set_permissions(top.join("a"), fs::Permissions::from_mode(0o700)).unwrap();
+    }
+}
