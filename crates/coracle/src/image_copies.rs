@@ -1,6 +1,7 @@
 //! Imported images between members: the disk and network work for the pure [`ImageCopies`] and [`compare_image`].
 //!
 //! The replicated list says which nodes have an image. A node fetches the contents from one of them, and verifies them by their digest.
+//! It replaces a damaged copy of its own in the same way.
 
 pub(crate) mod store;
 
@@ -145,7 +146,13 @@ impl Copies {
         }
         let _lock = self.nodes.lock(&name).await;
         let local = self.reconcile(&name, Occasion::Watch).await?;
-        let Some(entry) = listed(&self.link.replica.view(), &name).filter(|_| fetch) else { return Ok(()) };
+        let Some(entry) = listed(&self.link.replica.view(), &name) else { return Ok(()) };
+        if self.is_damaged(&name).await {
+            return self.fetch(&name, &entry, local.as_ref()).await;
+        }
+        if !fetch {
+            return Ok(());
+        }
         // Only a pod's need takes a name away from an image that the cluster has never used.
         let is_foreign =
             |local: &LocalImage| local.version.architecture.is_some() && !entry.copies.contains_key(&self.link.node);
@@ -217,11 +224,29 @@ impl Copies {
             _ => None,
         };
         let Some(entry) = listed(&self.link.replica.view(), &name) else { return Ok(()) };
-        if local.as_ref().is_some_and(|local| local.version.checksum == entry.version.checksum) {
-            return Ok(());
+        if local.as_ref().is_none_or(|local| local.version.checksum != entry.version.checksum) {
+            fetching();
+            return self.fetch(&name, &entry, local.as_ref()).await;
         }
-        fetching();
-        self.fetch(&name, &entry, local.as_ref()).await
+        if self.is_damaged(&name).await
+            && let Err(why) = self.fetch(&name, &entry, local.as_ref()).await
+        {
+            // The runtime refuses the copy next, and tells the pod what is damaged.
+            tracing::warn!(image = name, why, "no other node replaces a damaged copy");
+        }
+        Ok(())
+    }
+
+    /// Whether this member's node has a damaged copy of an image.
+    async fn is_damaged(&self, name: &str) -> bool {
+        let Ok(node) = self.nodes.get(&self.link.node) else { return false };
+        for store in &node.stores {
+            if let Err(why) = store.verify(name).await {
+                tracing::warn!(image = name, why, "the node needs a new copy of an image");
+                return true;
+            }
+        }
+        false
     }
 
     /// Has the other machines list their Engines' images of this name, because no Engine reports a build to its node.

@@ -2,8 +2,9 @@
 //!
 //! A first start waits for the digest, and ring is faster than sha2 on processors without SHA instructions.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
 
 use ring::digest::{Context, SHA256};
 
@@ -19,7 +20,8 @@ pub(crate) fn digest(bytes: &[u8]) -> String {
 pub(crate) fn digest_of(file: &mut File) -> std::io::Result<String> {
     file.seek(SeekFrom::Start(0))?;
     let mut hash = Context::new(&SHA256);
-    let mut buffer = vec![0; BUFFER_BYTES];
+    // An image may have thousands of small files.
+    let mut buffer = vec![0; file.metadata()?.len().clamp(1, BUFFER_BYTES as u64) as usize];
     loop {
         let count = file.read(&mut buffer)?;
         if count == 0 {
@@ -27,6 +29,34 @@ pub(crate) fn digest_of(file: &mut File) -> std::io::Result<String> {
         }
         hash.update(&buffer[..count]);
     }
+}
+
+/// The digest of the paths and contents of all files and links below a directory. It follows no link.
+pub(crate) fn digest_of_tree(top: &Path) -> std::io::Result<String> {
+    let mut hash = Context::new(&SHA256);
+    let mut directories = vec![PathBuf::new()];
+    while let Some(directory) = directories.pop() {
+        let mut entries = fs::read_dir(top.join(&directory))?.collect::<std::io::Result<Vec<_>>>()?;
+        entries.sort_by_cached_key(fs::DirEntry::file_name);
+        for entry in entries {
+            let path = directory.join(entry.file_name());
+            let kind = entry.file_type()?;
+            if kind.is_dir() {
+                directories.push(path);
+                continue;
+            }
+            hash.update(path.as_os_str().as_encoded_bytes());
+            if kind.is_symlink() {
+                hash.update(b"\0link ");
+                hash.update(fs::read_link(entry.path())?.as_os_str().as_encoded_bytes());
+            } else {
+                hash.update(b"\0file ");
+                hash.update(digest_of(&mut File::open(entry.path())?)?.as_bytes());
+            }
+            hash.update(b"\0");
+        }
+    }
+    Ok(text(hash.finish().as_ref()))
 }
 
 fn text(hash: &[u8]) -> String {

@@ -25,6 +25,14 @@ pub enum Error {
         /// The place and the kind of the damage.
         source: serde_json::Error,
     },
+    /// A file or the directory of an image has changed since the store wrote it.
+    #[error("the node's copy is damaged: {} does not have the digest {digest}", .path.display())]
+    Damaged {
+        /// The path of the file or directory.
+        path: PathBuf,
+        /// The digest that it should have.
+        digest: String,
+    },
     /// The name is no image reference.
     #[error("invalid image name {name:?}: {reason}")]
     InvalidName {

@@ -12,7 +12,7 @@ use oci_client::manifest::OciDescriptor;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::digest::digest;
+use crate::digest::{digest, digest_of_tree};
 use crate::registry::Described;
 use crate::registry::unpack::BYTES_MAX;
 
@@ -71,6 +71,9 @@ pub struct ImageFiles {
     /// The digests of the other programs that containers have chosen, by such a path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) chosen: BTreeMap<PathBuf, String>,
+    /// The digest of all its files and links; `None` if version 0.1.0 unpacked them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) checksum: Option<String>,
 }
 
 /// The files of an image on their way into the store.
@@ -120,7 +123,8 @@ impl Unpacked {
         // An annotation of a layer can name its file.
         let named = serde_json::to_vec(layers).map_err(|error| failed(error.into()))?;
         let id = digest(&named).replace(':', "-");
-        let files = ImageFiles { id, size, program, chosen: BTreeMap::new() };
+        let checksum = Some(digest_of_tree(top).map_err(failed)?);
+        let files = ImageFiles { id, size, program, chosen: BTreeMap::new(), checksum };
         Ok((Self { files, tree: Some(tree) }, file))
     }
 }

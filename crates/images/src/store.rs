@@ -1,8 +1,9 @@
 //! The node's images: names that point at contents by digest, in files or in memory.
 
 mod files;
+mod verify;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use coracle_runtime::{canonical_image_name, image_id};
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 
+use self::verify::read_checked;
 use crate::digest::{digest, digest_of};
 use crate::error::Error;
 use crate::files::{IMAGE_SIZE_MAX, ImageConfig, ImageFiles};
@@ -82,6 +84,8 @@ pub struct ImageStore {
     inner: Mutex<Inner>,
     /// The digest and the contents that an import is writing. The import holds `inner` meanwhile, so they have their own lock.
     arriving: Mutex<Option<(String, Bytes)>>,
+    /// Held while [`Self::verify`] reads, so that concurrent callers read an image once.
+    verifying: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -94,6 +98,8 @@ struct Inner {
     trees: BTreeMap<String, TempDir>,
     /// Built-in images that were asked for, by canonical name: they are translated and digested once.
     known_builtin: BTreeMap<String, Image>,
+    /// The digests of the contents and the ids of the files that [`ImageStore::verify`] has found undamaged.
+    verified: BTreeSet<String>,
 }
 
 impl fmt::Debug for ImageStore {
@@ -119,7 +125,7 @@ impl ImageStore {
             }
             files::tidy(dir, &inner)?;
         }
-        Ok(Self { dir, builtin, inner: Mutex::new(inner), arriving: Mutex::default() })
+        Ok(Self { dir, builtin, inner: Mutex::new(inner), arriving: Mutex::default(), verifying: Mutex::default() })
     }
 
     /// Takes an image in: a module, a component, the text of either, or an [archive](crate::is_wasm_archive). A name that is there points at the new contents.
@@ -177,7 +183,7 @@ impl ImageStore {
     ///
     /// # Errors
     ///
-    /// When the image has left the store, or the disk fails.
+    /// When the image has left the store or is damaged, or the disk fails.
     pub fn export(&self, image: &Image) -> Result<Bytes, Error> {
         self.contents(image.checksum())
     }
@@ -287,9 +293,10 @@ impl ImageStore {
         self.lock().index.iter().map(|(name, image)| (name.clone(), image.clone())).collect()
     }
 
-    /// An image that was fetched by this manifest, under whichever name.
+    /// An undamaged image that was fetched by this manifest, under whichever name.
     pub(crate) fn of_manifest(&self, manifest: &str) -> Option<Image> {
-        self.lock().index.values().find(|image| image.manifest.as_deref() == Some(manifest)).cloned()
+        let found = self.lock().index.values().find(|image| image.manifest.as_deref() == Some(manifest)).cloned();
+        found.filter(|image| self.verify(image).is_ok())
     }
 
     /// Whether the contents with this digest are in the store.
@@ -297,9 +304,10 @@ impl ImageStore {
         self.lock().index.values().any(|image| image.holds(digest))
     }
 
-    /// Whether they are the own program of an image, which further images can share.
+    /// Whether they are the undamaged own program of an image, which further images can share.
     pub(crate) fn has_own(&self, digest: &str) -> bool {
-        self.lock().index.values().any(|image| image.digest == digest)
+        let is_stored = self.lock().index.values().any(|image| image.digest == digest);
+        is_stored && self.verify_blob(digest).is_ok()
     }
 
     /// Whether the contents with this digest are in the store, or those of a built-in image that was asked for.
@@ -351,11 +359,11 @@ impl ImageStore {
         Some(image)
     }
 
-    /// The contents with this digest.
+    /// The contents with this digest. Each read from the disk is checked against it.
     ///
     /// # Errors
     ///
-    /// When the store does not have them, or the disk fails.
+    /// When the store does not have them, they are damaged, or the disk fails.
     pub fn contents(&self, digest: &str) -> Result<Bytes, Error> {
         if let Some((_, bytes)) = self.arriving().as_ref().filter(|(arriving, _)| arriving == digest) {
             // A copy, so that the importing thread frees its own buffer. Under mimalloc a large block stays resident when another thread frees it.
@@ -364,9 +372,17 @@ impl ImageStore {
         if let Some(bytes) = self.lock().blobs.get(digest) {
             return Ok(Bytes::from_owner(Arc::clone(bytes)));
         }
-        let chosen = self.chosen_path(&self.lock(), digest);
-        let path = chosen.or_else(|| self.blob_path(digest)).unwrap_or_else(|| PathBuf::from(digest));
-        fs::read(&path).map(Bytes::from).map_err(Error::io("read", path))
+        let mut paths = self.chosen_paths(digest);
+        paths.extend(self.blob_path(digest));
+        let mut failure = None;
+        for path in paths {
+            match read_checked(&path, digest) {
+                Ok(bytes) => return Ok(bytes),
+                Err(error) => failure = failure.or(Some(error)),
+            }
+        }
+        self.forget_checks();
+        Err(failure.unwrap_or_else(|| Error::io("read", digest)(std::io::ErrorKind::NotFound.into())))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -403,6 +419,7 @@ impl ImageStore {
         if inner.index.values().any(|image| image.digest == digest || image.checksum() == digest) {
             return;
         }
+        inner.verified.remove(digest);
         if !inner.known_builtin.values().any(|image| image.digest == digest) {
             inner.blobs.remove(digest);
         }

@@ -156,6 +156,7 @@ impl PodWorker {
         let image = image.ok_or_else(|| {
             ContainerError::Create(format!("image {:?} is not in the node's image store", spec.image))
         })?;
+        verify_files(shared, &image).await.map_err(ContainerError::Create)?;
         let mut calls = CallSettings::default();
         for (name, value) in &spec.pod.annotations {
             calls.set(name, value).map_err(|why| ContainerError::Create(format!("the annotation {name} {why}")))?;
@@ -314,6 +315,21 @@ fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, C
         return Err(ContainerError::Create(format!("image {:?} {why}", spec.image)));
     }
     Ok(arguments(spec, entrypoint, cmd))
+}
+
+/// Checks the files of an image, from which a container gets its root and its programs.
+async fn verify_files(shared: &Shared, image: &Image) -> Result<(), String> {
+    if image.files.is_none() {
+        return Ok(());
+    }
+    let images = Arc::clone(&shared.images);
+    let image = image.clone();
+    blocking(move || {
+        images
+            .verify_files(&image)
+            .map_err(|error| format!("image {:?}: {:#}", image.name, wasmtime::Error::new(error)))
+    })
+    .await
 }
 
 /// The image with the digest of the program that a command names.

@@ -1,5 +1,6 @@
 //! The state that all pods of a runtime share.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -65,6 +66,18 @@ impl Shared {
             let looked = tokio::task::spawn_blocking(move || look_up(&shared.images, &image, policy)).await;
             looked.unwrap_or_else(|error| Err(ImageError::Pull(format!("the runtime failed: {error}"))))
         };
+        let found = match found {
+            Ok(Stored { image, info, damage: None }) => Ok((image, info)),
+            Ok(Stored { image, damage: Some(damage), .. }) => {
+                // A registry may have an unrelated image of an imported one's name.
+                if image.manifest.is_none() || policy == PullPolicy::Never {
+                    return Err(ImageError::Pull(format!("{damage}; import the image again")));
+                }
+                tracing::warn!(image = image.name, damage, "the node pulls a damaged image again");
+                Err(ImageError::Pull(damage))
+            }
+            Err(error) => Err(error),
+        };
         // Imported and built-in images are always current. A pulled image may be outdated.
         let is_new = |image: &Image| policy != PullPolicy::Always || image.manifest.is_none();
         let (found, info) = match (found, &self.fetcher) {
@@ -95,10 +108,14 @@ impl Shared {
         };
         let mut all = ImageImports::new();
         for (name, image) in images {
-            let imports = known.entry(image.digest.clone()).or_insert_with(|| {
-                let imports = self.images.contents(&image.digest).map(|bytes| offers::imports(&bytes));
-                imports.into_iter().flatten().filter(is_of_a_host).collect()
-            });
+            let imports = match known.entry(image.digest.clone()) {
+                Entry::Occupied(imports) => imports.into_mut(),
+                Entry::Vacant(unknown) => {
+                    // The next report reads a damaged image again, because it may be replaced by then.
+                    let Ok(bytes) = self.images.contents(&image.digest) else { continue };
+                    unknown.insert(offers::imports(&bytes).into_iter().filter(is_of_a_host).collect())
+                }
+            };
             all.extend((!imports.is_empty()).then(|| (name, imports.clone())));
         }
         then(all)
@@ -226,10 +243,19 @@ fn disk_use(dir: &Path) -> DiskUse {
     }
 }
 
+/// An image that the node's store has.
+struct Stored {
+    image: Image,
+    info: ImageInfo,
+    /// Why the node's copy cannot be used.
+    damage: Option<String>,
+}
+
 /// An image of the node's own store: nothing is fetched.
-fn look_up(images: &ImageStore, image: &str, policy: PullPolicy) -> Result<(Image, ImageInfo), ImageError> {
+fn look_up(images: &ImageStore, image: &str, policy: PullPolicy) -> Result<Stored, ImageError> {
     let canonical = canonical_image_name(image).map_err(|reason| ImageError::InvalidName(reason.to_owned()))?;
     let found = images.find(&canonical).ok_or_else(|| ImageError::not_stored(image, policy))?;
     let info = ImageInfo::present(found.id(&canonical), found.stored_size());
-    Ok((found, info))
+    let damage = images.verify(&found).err().map(|error| format!("{:#}", wasmtime::Error::new(error)));
+    Ok(Stored { image: found, info, damage })
 }

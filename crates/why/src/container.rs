@@ -144,6 +144,8 @@ impl Examined<'_> {
             ("is not on the node, and imagePullPolicy is Never", "Check the image's name and imagePullPolicy.")
         } else if says(&["invalid reference"]) {
             ("has an invalid name", "Correct the image's name.")
+        } else if says(&["import the image again"]) {
+            ("is damaged on the node, which found no other copy", "Import the image again.")
         } else if says(&["no node sent it"]) {
             ("was imported or built on another node, which cannot send it", "Start a node that has the image.")
         } else if says(&["another architecture", "no matching manifest", "no match for platform"]) {

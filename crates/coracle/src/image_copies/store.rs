@@ -22,6 +22,9 @@ pub(crate) trait Store: fmt::Debug + Send + Sync {
     /// The image of a name.
     fn find<'a>(&'a self, name: &'a str) -> Work<'a, Option<LocalImage>>;
 
+    /// Fails if the store has an image of this name, and its copy is damaged.
+    fn verify<'a>(&'a self, name: &'a str) -> Work<'a, ()>;
+
     /// The contents of an image that [`Self::find`] gave.
     fn export<'a>(&'a self, name: &'a str, found: &'a ImageVersion) -> Work<'a, Chunks>;
 

@@ -58,6 +58,13 @@ impl Store for Wasm {
         self.with(name, move |runtime, name| Ok(runtime.images().find(name).map(local))).boxed()
     }
 
+    fn verify<'a>(&'a self, name: &'a str) -> Work<'a, ()> {
+        self.with(name, |runtime, name| {
+            runtime.images().find(name).map_or(Ok(()), |image| runtime.images().verify(&image))
+        })
+        .boxed()
+    }
+
     fn export<'a>(&'a self, name: &'a str, _: &'a ImageVersion) -> Work<'a, Chunks> {
         Box::pin(async move {
             let bytes = self.with(name, |runtime, name| {
@@ -98,6 +105,11 @@ impl Store for coracle_runtime_docker::DockerRuntime {
             let found = self.engine_images()?.find(name).await?;
             Ok(found.map(|(version, is_local)| LocalImage { version, is_pulled: !is_local }))
         })
+    }
+
+    /// Docker Engine keeps its unpacked layers to itself, and has no call that checks them.
+    fn verify<'a>(&'a self, _: &'a str) -> Work<'a, ()> {
+        std::future::ready(Ok(())).boxed()
     }
 
     fn export<'a>(&'a self, _: &'a str, found: &'a ImageVersion) -> Work<'a, Chunks> {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::verify::check_tree;
 use super::{Image, ImageStore, Inner};
 use crate::digest::digest_of;
 use crate::error::Error;
@@ -26,7 +27,8 @@ impl ImageStore {
 
     /// The image with the digest and the size of the program that `command` names among its files. An image without files has only one program.
     ///
-    /// `working_dir` is absolute, and `env` has each variable as `NAME=value`.
+    /// `working_dir` is absolute, and `env` has each variable as `NAME=value`. The first choice of a program records the digest of
+    /// its file, so [`Self::verify_files`] must come first.
     ///
     /// # Errors
     ///
@@ -64,12 +66,14 @@ impl ImageStore {
         Ok(Image { digest, size, ..image.clone() })
     }
 
-    /// The file of a program that a container has chosen.
-    pub(super) fn chosen_path(&self, inner: &Inner, digest: &str) -> Option<PathBuf> {
-        inner.index.values().filter_map(|image| image.files.as_ref()).find_map(|files| {
+    /// The files of a program that containers have chosen, in all images that have it.
+    pub(super) fn chosen_paths(&self, digest: &str) -> Vec<PathBuf> {
+        let inner = self.lock();
+        let path_in = |files: &ImageFiles| {
             let (path, _) = files.chosen.iter().find(|(_, chosen)| *chosen == digest)?;
-            Some(self.tree(inner, &files.id)?.join(path))
-        })
+            Some(self.tree(&inner, &files.id)?.join(path))
+        };
+        inner.index.values().filter_map(|image| image.files.as_ref()).filter_map(path_in).collect()
     }
 
     fn tree(&self, inner: &Inner, id: &str) -> Option<PathBuf> {
@@ -84,12 +88,14 @@ impl ImageStore {
         self.dir.as_ref().map_or_else(std::env::temp_dir, |dir| dir.join(FOLDER))
     }
 
-    /// Takes the files of an image in, unless another image has the same.
+    /// Takes the files of an image in, unless another image has the same and they are undamaged.
     pub(super) fn take_files(&self, inner: &mut Inner, unpacked: Unpacked) -> Result<ImageFiles, Error> {
         let Unpacked { files, tree } = unpacked;
         let path = self.unpacking().join(&files.id);
+        let stored = self.tree(inner, &files.id).filter(|_| is_used(inner, &files.id));
         match tree {
-            _ if is_used(inner, &files.id) => {}
+            None if stored.is_some() => {}
+            Some(_) if stored.as_ref().is_some_and(|top| check_tree(top, &files).is_ok()) => {}
             None => return Err(Error::io("read", path)(std::io::ErrorKind::NotFound.into())),
             Some(tree) if self.dir.is_none() => drop(inner.trees.insert(files.id.clone(), tree)),
             Some(tree) => coracle_disk::folders::remove_dir(&path)
@@ -103,6 +109,7 @@ impl ImageStore {
     pub(super) fn collect_files(&self, inner: &mut Inner, id: &str) {
         if !is_used(inner, id) {
             inner.trees.remove(id);
+            inner.verified.remove(id);
             self.dir.iter().for_each(|dir| remove(&dir.join(FOLDER).join(id)));
         }
     }

@@ -1,10 +1,12 @@
 //! Makes machine code, keeps it in files and loads it. All code that the runtime runs without a check passes through this module.
 
 use std::fs;
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use rayon_core::{ThreadBuilder, ThreadPoolBuilder};
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
 use wasmtime::component::Component;
 use wasmtime::{Engine, Module, Precompiled};
 
@@ -16,8 +18,10 @@ use crate::program::Compiled;
 
 /// The bytes of an image that justify another thread.
 const BYTES_A_THREAD: usize = 32 << 10;
+/// How much kept code is read at once for its digest.
+const BUFFER_BYTES: usize = 256 << 10;
 
-/// The output of one compilation by this user.
+/// The output of one compilation by this user, followed by its SHA-256 digest. wasmtime ignores bytes after the end of its code.
 pub(super) struct MachineCode(Vec<u8>);
 
 impl MachineCode {
@@ -29,12 +33,18 @@ impl MachineCode {
             let engine = Engine::new(&flavor.compiling)?;
             if is_component(image) { engine.precompile_component(image) } else { engine.precompile_module(image) }
         };
-        on_own_threads(cores.min(1 + image.len() / BYTES_A_THREAD), niceness, compile)?.map(Self).map_err(not_wasm)
+        let threads = cores.min(1 + image.len() / BYTES_A_THREAD);
+        let mut code = on_own_threads(threads, niceness, compile)?.map_err(not_wasm)?;
+        let checksum = digest(&SHA256, &code);
+        code.reserve_exact(SHA256_OUTPUT_LEN);
+        code.extend_from_slice(checksum.as_ref());
+        Ok(Self(code))
     }
 
     /// An image's code from the cache.
     pub(super) fn cached(cache: &CodeCache, flavor: &Flavor, digest: &str) -> Option<Self> {
-        cache.read(&cache_key(flavor, digest)).map(Self)
+        let code = cache.read(&cache_key(flavor, digest))?;
+        is_undamaged(code.as_slice(), code.len() as u64).is_ok_and(|is_good| is_good).then_some(Self(code))
     }
 
     /// Loads an image's code from the cache, or compiles and keeps it. Concurrent callers wait for one compilation.
@@ -69,6 +79,20 @@ impl MachineCode {
         };
         loaded.map_err(|error| format!("the node cannot load the program: {error:#}"))
     }
+}
+
+/// Whether kept code of this length ends with its own digest. Damaged machine code could do anything in the node's process.
+fn is_undamaged(code: impl Read, length: u64) -> io::Result<bool> {
+    let mut code = BufReader::with_capacity(BUFFER_BYTES, code).take(length.saturating_sub(SHA256_OUTPUT_LEN as u64));
+    let mut found = Context::new(&SHA256);
+    while let bytes @ [_, ..] = code.fill_buf()? {
+        found.update(bytes);
+        let count = bytes.len();
+        code.consume(count);
+    }
+    let mut expected = [0; SHA256_OUTPUT_LEN];
+    code.into_inner().read_exact(&mut expected)?;
+    Ok(found.finish().as_ref() == expected)
 }
 
 /// wasmtime's own check passes code of another patch release, which may lack a fix of the compiler.
@@ -109,6 +133,11 @@ impl CodeFiles {
     /// Maps an image's file, if there is a usable one.
     pub(super) fn load(&self, flavor: &Flavor, digest: &str) -> Option<Compiled> {
         let path = self.path(flavor, digest).filter(|path| path.exists())?;
+        let checked = fs::File::open(&path).and_then(|file| is_undamaged(&file, file.metadata()?.len()));
+        if !matches!(checked, Ok(true)) {
+            tracing::warn!(path = %path.display(), "compiled code is damaged or of another version, and is compiled again");
+            return None;
+        }
         let engine = &flavor.engine;
         // Windows neither replaces nor removes a mapped file, so the code is copied there.
         if cfg!(windows) {

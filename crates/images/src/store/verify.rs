@@ -1,0 +1,95 @@
+//! Checks what the store has on disk against its digests.
+//!
+//! A damaged image keeps its name, so no registry's image of that name can take its place. The next import or pull replaces its contents.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::sync::PoisonError;
+
+use bytes::Bytes;
+
+use super::{Image, ImageStore};
+use crate::digest::{digest, digest_of, digest_of_tree};
+use crate::error::Error;
+use crate::files::ImageFiles;
+
+impl ImageStore {
+    /// Checks an image's program, archive and files. It reads each of them once, and again after the store has noticed any damage.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Damaged`], or an error of the disk, for example about a missing file.
+    pub fn verify(&self, image: &Image) -> Result<(), Error> {
+        self.verify_blob(&image.digest)?;
+        if let Some(archive) = &image.archive {
+            self.verify_blob(archive)?;
+        }
+        match &image.files {
+            Some(files) => self.verify_once(&files.id, || self.verify_files(image)),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks the files of an image, whatever an earlier check found. A container must not start from them without this.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::verify`].
+    pub fn verify_files(&self, image: &Image) -> Result<(), Error> {
+        let (Some(files), Some(top)) = (&image.files, self.files(image)) else { return Ok(()) };
+        check_tree(&top, files).inspect_err(|_| self.forget_checks())
+    }
+
+    pub(super) fn verify_blob(&self, digest: &str) -> Result<(), Error> {
+        let is_in_memory = self.lock().blobs.contains_key(digest);
+        match self.blob_path(digest) {
+            Some(path) if !is_in_memory => self.verify_once(digest, || check_file(&path, digest)),
+            _ => Ok(()),
+        }
+    }
+
+    fn verify_once(&self, key: &str, check: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
+        let is_verified = || self.lock().verified.contains(key);
+        if is_verified() {
+            return Ok(());
+        }
+        // After a restart all pods of an image ask at the same time.
+        let _turn = self.verifying.lock().unwrap_or_else(PoisonError::into_inner);
+        if !is_verified() {
+            check()?;
+            self.lock().verified.insert(key.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Makes [`Self::verify`] read everything again, because a disk that has damaged one file may have damaged others.
+    pub(super) fn forget_checks(&self) {
+        self.lock().verified.clear();
+    }
+}
+
+/// The bytes of a file, if they have this digest.
+pub(super) fn read_checked(path: &Path, expected: &str) -> Result<Bytes, Error> {
+    let bytes = fs::read(path).map_err(Error::io("read", path))?;
+    compare(path, &digest(&bytes), expected)?;
+    Ok(bytes.into())
+}
+
+/// Checks the directory with an image's files.
+pub(super) fn check_tree(top: &Path, files: &ImageFiles) -> Result<(), Error> {
+    let Some(expected) = &files.checksum else {
+        // Version 0.1.0 recorded only the digests of programs.
+        return files.chosen.iter().try_for_each(|(path, digest)| check_file(&top.join(path), digest));
+    };
+    let found = digest_of_tree(top).map_err(Error::io("read", top))?;
+    compare(top, &found, expected)
+}
+
+fn check_file(path: &Path, expected: &str) -> Result<(), Error> {
+    let found = File::open(path).and_then(|mut file| digest_of(&mut file)).map_err(Error::io("read", path))?;
+    compare(path, &found, expected)
+}
+
+fn compare(path: &Path, found: &str, expected: &str) -> Result<(), Error> {
+    if found == expected { Ok(()) } else { Err(Error::Damaged { path: path.to_owned(), digest: expected.to_owned() }) }
+}
