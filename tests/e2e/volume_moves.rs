@@ -141,10 +141,14 @@ fn a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_folder() {
         until_runs(&a, name);
     }
     let last = folder(&a);
+    a.coracle(&["snapshot", "save", "a.backup"]).ok();
     a.delete("statefulset/db");
     a.delete("pvc/data");
     a.wait("the volume is gone", "/api/v1/persistentvolumes", |list| list["items"] == json!([]));
     assert!(!last.exists());
+
+    a.coracle(&["volume", "restore", "data", "--from", "a.backup", "--to", "b"]).ok();
+    check_files(&folder(&a));
 }
 
 fn a_move_that_loses_either_machine_loses_no_file() {

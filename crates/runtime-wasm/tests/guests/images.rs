@@ -139,6 +139,8 @@ fn damaged_machine_code_is_compiled_again() {
     let mut code = std::fs::read(&file).unwrap();
     let marker = code.windows(6).position(|bytes| bytes == b"marker").unwrap();
     code[marker + 6] ^= 1;
+    // The first runtime may still have the old file mapped, so it must not be truncated.
+    std::fs::remove_file(&file).unwrap();
     std::fs::write(file, code).unwrap();
     assert_eq!(exit_code(&World::with(options), "app"), CODE);
 }
