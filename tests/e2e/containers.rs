@@ -256,7 +256,9 @@ fn the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change()
     for part in ["folder", "link"] {
         create(&cluster, &pod(part, "exec sleep 3600", &spec, &json!({"volumeMounts": mount(part)})));
     }
-    wait(&cluster, "link", "is refused", |status| status.to_string().contains("is outside of its volume"));
+    let refused =
+        wait(&cluster, "link", "is refused", |status| status.to_string().contains("is outside of its volume"));
+    assert_eq!(container(&refused["status"])["state"]["waiting"]["reason"], "CreateContainerConfigError");
     wait(&cluster, "folder", "is ready", is_ready);
     let containers = docker.containers("coracle.dev/pod=folder");
     let main = containers.iter().find(|id| docker.inspect(id, "{{.Name}}").contains("_main_")).expect("it runs");

@@ -13,6 +13,8 @@ tests! {
     postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore: [Kubectl, Docker, Program("pg_ctlcluster")],
     a_guest_finds_its_folder_again_until_the_claim_is_deleted: [],
     the_files_of_a_deleted_claim_do_not_return_after_a_power_cut: [Root, Cgroups, Program("mkfs.ext4"), Python("fcntl")],
+    a_guest_cannot_write_more_than_its_claim_holds_until_the_claim_grows: [],
+    a_sub_path_that_leaves_its_volume_is_a_configuration_error: [],
     commands_name_the_claims_and_pods_that_they_put_at_risk: [Members(3)],
     commands_that_end_volumes_in_memory_name_their_claims: [],
 }
@@ -105,6 +107,45 @@ fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
     machine.cut_power().unwrap();
     let left: Vec<_> = fs::read_dir(directory.parent().unwrap()).unwrap().collect();
     assert!(left.is_empty(), "{left:?}");
+}
+
+/// Runs the image `marker` with this mount of the claim, and returns its container's state once it has ended or been refused.
+fn marker_state(cluster: &Cluster, name: &str, sub_path: &str) -> Value {
+    let mut spec = mounting("marker", false);
+    spec["restartPolicy"] = "Never".into();
+    spec["containers"][0]["volumeMounts"][0]["subPath"] = sub_path.into();
+    cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    let state = |pod: &Value| pod["status"]["containerStatuses"][0]["state"].clone();
+    let pod =
+        cluster.wait("the guest has ended or is refused", &format!("/api/v1/namespaces/default/pods/{name}"), |pod| {
+            state(pod)["terminated"].is_object()
+                || state(pod)["waiting"]["reason"].as_str().is_some_and(|reason| reason.ends_with("Error"))
+        });
+    state(&pod)
+}
+
+fn a_guest_cannot_write_more_than_its_claim_holds_until_the_claim_grows() {
+    const NO_SPACE: i64 = 51;
+    let cluster = Cluster::up();
+    cluster.import("marker", MARKER);
+    cluster.apply(&format!("---\n{}", CLAIM.replace("1Gi", "4Ki")));
+    assert_eq!(marker_state(&cluster, "first", "")["terminated"]["exitCode"], NO_SPACE);
+    cluster.apply(&format!("---\n{CLAIM}"));
+    cluster.wait("the claim has grown", "/api/v1/namespaces/default/persistentvolumeclaims/data", |claim| {
+        claim["status"]["capacity"]["storage"] == "1Gi"
+    });
+    assert_eq!(marker_state(&cluster, "second", "")["terminated"]["exitCode"], 0);
+}
+
+fn a_sub_path_that_leaves_its_volume_is_a_configuration_error() {
+    let cluster = Cluster::up();
+    cluster.import("marker", MARKER);
+    cluster.apply(&format!("---\n{CLAIM}"));
+    assert_eq!(marker_state(&cluster, "inside", "part")["terminated"]["exitCode"], 0);
+    std::os::unix::fs::symlink("..", folder(&cluster).join("out")).unwrap();
+    let message = "subPath \"out\" is outside of its volume";
+    let waiting = json!({"reason": "CreateContainerConfigError", "message": message});
+    assert_eq!(marker_state(&cluster, "outside", "out")["waiting"], waiting);
 }
 
 /// Creates the claim `default/data` and the pod `default/db` on a node, and waits for the folder.

@@ -1,6 +1,7 @@
 //! Guests, run by the runtime as an agent runs them.
 
 mod commands;
+mod disk_usage;
 mod hostile;
 mod http2;
 mod image_files;

@@ -21,7 +21,7 @@ pub(crate) fn world() -> World {
     world
 }
 
-fn write(world: &World, volume: &str, source: VolumeSource) {
+pub(crate) fn write(world: &World, volume: &str, source: VolumeSource) {
     world.send(RuntimeCommand::WriteVolume { pod: POD.into(), volume: volume.to_owned(), source });
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn host_path(path: &Path, protected: &[PathBuf]) -> VolumeSource {
 }
 
 /// `volume` or `volume/part`, at a path.
-fn mount(source: &str, path: &str) -> Mount {
+pub(crate) fn mount(source: &str, path: &str) -> Mount {
     let (volume, part) = source.split_once('/').map_or((source, None), |(volume, part)| (volume, Some(part.into())));
     Mount { volume: volume.into(), path: path.into(), sub_path: part, read_only: false, propagation: Propagation::None }
 }
@@ -49,7 +49,7 @@ pub(crate) fn launch(world: &World, id: &ContainerId, program: &str, mounts: &[M
 
 /// Runs steps in a new container, and compares the result of each.
 #[track_caller]
-fn check(world: &World, program: &str, container: &str, mounts: &[Mount], steps: &[(&str, &str)]) {
+pub(crate) fn check(world: &World, program: &str, container: &str, mounts: &[Mount], steps: &[(&str, &str)]) {
     let id = ContainerId { pod: POD.into(), container: format!("{program}-{container}"), instance: 0 };
     let names: Vec<&str> = steps.iter().map(|(step, _)| *step).collect();
     launch(world, &id, program, mounts, &names);

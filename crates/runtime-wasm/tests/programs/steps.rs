@@ -1,21 +1,38 @@
-//! Runs steps on files, such as `read:/a` or `rename:/a:/b`, and prints a line for each: its text, `ok`, or `fails`.
+//! Runs steps on files, such as `read:/a` or `rename:/a:/b`, and prints a line for each: its text, `ok`,
+//! `full`, `cross-device`, or `fails` for any other error. Sizes and offsets are in KiB.
 
 use std::ffi::{CString, c_char, c_int};
 use std::fs;
 use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
+
+const ENOSPC: i32 = 51;
+const EXDEV: i32 = 75;
 
 unsafe extern "C" {
     /// The standard library makes no links on WASI; the C library does.
     fn symlink(target: *const c_char, path: *const c_char) -> c_int;
+    fn pwrite(fd: c_int, bytes: *const u8, count: usize, offset: u64) -> isize;
 }
 
 pub fn run(steps: &[String]) {
+    let mut held = Vec::new();
     for step in steps {
-        println!("{}", one(&step.split(':').collect::<Vec<_>>()).unwrap_or_else(|_| "fails".into()));
+        match one(&step.split(':').collect::<Vec<_>>(), &mut held) {
+            Ok(text) => println!("{text}"),
+            Err(error) if error.raw_os_error() == Some(ENOSPC) => println!("full"),
+            Err(error) if error.raw_os_error() == Some(EXDEV) => println!("cross-device"),
+            Err(_) => println!("fails"),
+        }
     }
 }
 
-fn one(words: &[&str]) -> io::Result<String> {
+fn bytes(kibibytes: &str) -> u64 {
+    kibibytes.parse::<u64>().unwrap() << 10
+}
+
+fn one(words: &[&str], held: &mut Vec<fs::File>) -> io::Result<String> {
+    let for_writing = |path| fs::OpenOptions::new().write(true).open(path);
     match *words {
         ["read", path] => return fs::read_to_string(path),
         ["size", path] => return Ok(fs::metadata(path)?.len().to_string()),
@@ -30,6 +47,25 @@ fn one(words: &[&str]) -> io::Result<String> {
             file.write_all(b"+")?;
             file.sync_all()?;
         }
+        ["write", size, path] => fs::write(path, vec![1; bytes(size) as usize])?,
+        ["extend", size, path] => {
+            fs::OpenOptions::new().append(true).open(path)?.write_all(&vec![1; bytes(size) as usize])?;
+        }
+        ["pwrite", offset, path] => {
+            let file = for_writing(path)?;
+            // SAFETY: the buffer has one byte.
+            if unsafe { pwrite(file.as_raw_fd(), b"+".as_ptr(), 1, bytes(offset)) } < 0 {
+                return Err(io::Error::last_os_error());
+            }
+        }
+        ["resize", size, path] => for_writing(path)?.set_len(bytes(size))?,
+        ["touch", count, prefix] => {
+            for number in 0..count.parse::<u32>().unwrap() {
+                fs::File::create_new(format!("{prefix}{number}"))?;
+            }
+        }
+        ["hold", path] => held.push(fs::File::open(path)?),
+        ["close", _] => held.clear(),
         ["mkdir", path] => fs::create_dir(path)?,
         ["rmdir", path] => fs::remove_dir(path)?,
         ["remove", path] => fs::remove_file(path)?,

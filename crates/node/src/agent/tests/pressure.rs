@@ -170,6 +170,29 @@ fn a_short_disk_evicts_the_pod_whose_claim_grows_and_spares_its_readers_and_a_la
     assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["hog"]);
 }
 
+/// Runs a pod that writes to a claim of its own name.
+fn run_with_claim(h: &mut Harness, name: &'static str) {
+    h.local_claim(name);
+    let container = json!({"name": "c", "image": "img", "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
+    let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": name}});
+    run(h, name, 0, None, json!({"containers": [container], "volumes": [volume]}));
+}
+
+#[test]
+fn a_claim_that_exhausts_the_disk_or_its_inodes_gets_only_its_writer_evicted() {
+    for signal in [Signal::NodeDisk, Signal::Inodes] {
+        let mut h = Harness::new();
+        run_with_claim(&mut h, "hog");
+        run(&mut h, "idle", 0, None, json!({}));
+        run(&mut h, "with-files", 2, None, json!({}));
+        for second in 0..5 {
+            h.claim_bytes.insert("hog", (500 + 10 * second) * MIB);
+            measure(&mut h, signal, 0, 1);
+        }
+        assert_eq!(evicted_by(&mut h, signal), ["hog"], "{signal:?}");
+    }
+}
+
 #[test]
 fn a_lack_of_process_ids_evicts_the_pods_with_the_most_processes_and_no_guest() {
     let mut h = Harness::new();

@@ -4,10 +4,32 @@ use wasip3::filesystem::preopens::get_directories;
 use wasip3::filesystem::types::{Descriptor, DescriptorFlags, ErrorCode, OpenFlags, PathFlags};
 
 pub async fn run(steps: &[&str]) {
+    let mut held = Vec::new();
     for step in steps {
-        let said = one(&step.split(':').collect::<Vec<_>>()).await.unwrap_or_else(|_| "fails".into());
+        let said = match one(&step.split(':').collect::<Vec<_>>(), &mut held).await {
+            Ok(text) => text,
+            Err(ErrorCode::InsufficientSpace) => "full".into(),
+            Err(ErrorCode::CrossDevice) => "cross-device".into(),
+            Err(_) => "fails".into(),
+        };
         wasi3::say(said + "\n").await;
     }
+}
+
+fn bytes(kibibytes: &str) -> u64 {
+    kibibytes.parse::<u64>().unwrap() << 10
+}
+
+/// Writes `count` bytes at an offset, or at the end of the file.
+async fn write(file: Descriptor, offset: Option<u64>, count: u64) -> Result<(), ErrorCode> {
+    let (mut to, from) = wasip3::wit_stream::new();
+    let written = match offset {
+        Some(offset) => file.write_via_stream(from, offset),
+        None => file.append_via_stream(from),
+    };
+    to.write_all(vec![1; count as usize]).await;
+    drop(to);
+    written.await
 }
 
 /// The innermost folder of a path, and the rest.
@@ -19,7 +41,7 @@ fn at(path: &str) -> (Descriptor, String) {
     get_directories().into_iter().filter_map(rest).min_by_key(|(_, rest)| rest.len()).unwrap()
 }
 
-async fn one(words: &[&str]) -> Result<String, ErrorCode> {
+async fn one(words: &[&str], held: &mut Vec<Descriptor>) -> Result<String, ErrorCode> {
     let (dir, path) = at(words[words.len() - 1]);
     let open = |how, mode| dir.open_at(PathFlags::SYMLINK_FOLLOW, path.clone(), how, mode);
     match *words {
@@ -44,6 +66,25 @@ async fn one(words: &[&str]) -> Result<String, ErrorCode> {
             written.await?;
             file.sync().await?;
         }
+        ["write", size, _] => {
+            let file = open(OpenFlags::CREATE | OpenFlags::TRUNCATE, DescriptorFlags::WRITE).await?;
+            write(file, Some(0), bytes(size)).await?;
+        }
+        ["extend", size, _] => {
+            write(open(OpenFlags::empty(), DescriptorFlags::WRITE).await?, None, bytes(size)).await?
+        }
+        ["pwrite", offset, _] => {
+            write(open(OpenFlags::empty(), DescriptorFlags::WRITE).await?, Some(bytes(offset)), 1).await?;
+        }
+        ["resize", size, _] => open(OpenFlags::empty(), DescriptorFlags::WRITE).await?.set_size(bytes(size)).await?,
+        ["touch", count, _] => {
+            for number in 0..count.parse::<u32>().unwrap() {
+                let how = OpenFlags::CREATE | OpenFlags::EXCLUSIVE;
+                dir.open_at(PathFlags::empty(), format!("{path}{number}"), how, DescriptorFlags::WRITE).await?;
+            }
+        }
+        ["hold", _] => held.push(open(OpenFlags::empty(), DescriptorFlags::READ).await?),
+        ["close", _] => held.clear(),
         ["mkdir", _] => dir.create_directory_at(path).await?,
         ["rmdir", _] => dir.remove_directory_at(path).await?,
         ["remove", _] => dir.unlink_file_at(path).await?,
