@@ -65,7 +65,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-probe", &["runtime"]),
     ("coracle-raft", &["base"]),
     ("coracle-runtime", &["api", "base"]),
-    ("coracle-runtime-docker", &["api", "base", "disk", "probe", "runtime"]),
+    ("coracle-runtime-docker", &["api", "base", "disk", "probe", "runtime", "sandbox"]),
     ("coracle-runtime-function", &["api", "base", "network", "probe", "runtime", "sandbox"]),
     ("coracle-runtime-wasm", &["api", "base", "disk", "images", "os", "probe", "runtime", "sandbox"]),
     ("coracle-sandbox", &["disk", "os", "runtime"]),

@@ -200,7 +200,7 @@ impl NodeAgent {
             Input::Runtime(event) => {
                 match &event {
                     RuntimeEvent::StorageMeasured { pod, used } => self.eviction.storage_measured(pod, used),
-                    RuntimeEvent::ClaimsMeasured { pod, bytes } => self.eviction.claims_measured(pod, *bytes),
+                    RuntimeEvent::ClaimsMeasured { pod, used } => self.eviction.claims_measured(pod, used),
                     RuntimeEvent::ImageReady { pull, result, .. } => self.node.pulled(*pull, result, &mut context),
                     _ => {}
                 }

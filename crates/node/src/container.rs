@@ -31,7 +31,7 @@ use crate::pod_spec::{PodView, Role, non_empty};
 use crate::probe::{ProbeKind, Prober, Verdict};
 use crate::reasons;
 use crate::restart::{CrashLoop, RestartPolicy, RestartRules, Termination, go_duration};
-use crate::{ContainerCheckpoint, security};
+use crate::{ContainerCheckpoint, security, storage};
 
 /// The waits between tries to pull an image, and to create a container that could not be created.
 const RETRY_INITIAL: Duration = Duration::from_secs(10);
@@ -413,6 +413,7 @@ impl Container {
             mounts,
             ports: ports.filter_map(|port| u16::try_from(port.container_port()).ok()).collect(),
             limits: self.allocated(pod).limits(pod, &shared.config),
+            storage: storage::limits(pod, own),
             security,
             terminal: Terminal { stdin: own.stdin(), stdin_once: own.stdin_once(), tty: own.tty() },
             pod: pod.told_metadata(&shared.config.name),
@@ -452,11 +453,11 @@ impl Container {
                     self.start(id, context);
                 }
             }
+            Err(ContainerError::Config(message)) => {
+                self.create_failed(pod, reasons::CREATE_CONTAINER_CONFIG_ERROR, message, context);
+            }
             Err(ContainerError::Create(message)) => {
-                self.resizing = None;
-                self.waiting = Some((reasons::CREATE_CONTAINER_ERROR, message));
-                self.fail_event(pod, context);
-                self.step = Step::CreateBackOff { until: context.now.mono + self.create_backoff.next_wait() };
+                self.create_failed(pod, reasons::CREATE_CONTAINER_ERROR, message, context);
             }
             Err(ContainerError::Run(message)) => {
                 self.instance = Some(id.instance);
@@ -464,6 +465,13 @@ impl Container {
                 self.start_failed(pod, message, context);
             }
         }
+    }
+
+    fn create_failed(&mut self, pod: &PodView, reason: &'static str, message: String, context: &mut Context<'_>) {
+        self.resizing = None;
+        self.waiting = Some((reason, message));
+        self.fail_event(pod, context);
+        self.step = Step::CreateBackOff { until: context.now.mono + self.create_backoff.next_wait() };
     }
 
     /// Whether it has an instance that a checkpoint must record before its start. After a crash the agent would otherwise run it a

@@ -14,8 +14,8 @@ use coracle_api::typed::Pod;
 use coracle_api::{Object, Uid};
 use coracle_base::Now;
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, DiskUse, ExistingContainer, Exit, ImageError, ImageInfo, Login,
-    ProbeResult, PullId, RuntimeCommand, RuntimeEvent, RuntimeKind, StorageUse, Usage, VolumeSource,
+    ClaimsUse, ContainerError, ContainerId, ContainerSpec, DiskUse, ExistingContainer, Exit, ImageError, ImageInfo,
+    Login, ProbeResult, PullId, RuntimeCommand, RuntimeEvent, RuntimeKind, StorageUse, Usage, VolumeSource,
     check_memory_limit,
 };
 
@@ -254,7 +254,7 @@ impl FakeRuntime {
                 at_once(RuntimeEvent::Probed { id: *id, result: self.probe(container, now) })
             }
             RuntimeCommand::MeasureClaims { pod, .. } => {
-                at_once(RuntimeEvent::ClaimsMeasured { pod: pod.clone(), bytes: 0 })
+                at_once(RuntimeEvent::ClaimsMeasured { pod: pod.clone(), used: ClaimsUse::default() })
             }
             RuntimeCommand::MeasureStorage(pod) => {
                 let used = self.stored.clone();
@@ -298,7 +298,7 @@ impl FakeRuntime {
 
     fn create(&mut self, spec: &ContainerSpec, now: Now) -> Result<(), ContainerError> {
         let container = Container::new(spec, now).map_err(ContainerError::Create)?;
-        let refused = self.script_of(&container).start.filter(|error| matches!(error, ContainerError::Create(_)));
+        let refused = self.script_of(&container).start.filter(|error| !matches!(error, ContainerError::Run(_)));
         self.has_had_load |= container.load.is_some();
         self.containers.insert(spec.id.clone(), container);
         refused.map_or(Ok(()), Err)

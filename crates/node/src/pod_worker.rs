@@ -94,6 +94,8 @@ pub(crate) struct PodWorker {
     /// The objects that the pod reads, sorted.
     references: Box<[ObjectKey]>,
     has_storage_limits: bool,
+    /// An Event has said that some of the pod's files cannot be measured.
+    has_unmeasured_files: bool,
     has_readiness_gates: bool,
     /// An object that the pod references has changed.
     objects_changed: bool,
@@ -140,6 +142,7 @@ impl PodWorker {
             containers,
             references: volume::references(&pod).into_iter().collect(),
             has_storage_limits: storage::has_limits(&pod),
+            has_unmeasured_files: false,
             has_readiness_gates: !pod.spec().readiness_gates().is_empty(),
             objects_changed: false,
             initialized: false,
@@ -526,13 +529,22 @@ impl PodWorker {
 
     /// Takes the pod's disk usage, and evicts the pod if it exceeds a limit.
     pub(crate) fn storage_measured(&mut self, used: &StorageUse, context: &mut Context<'_>) {
-        if !matches!(self.step, Step::Preparing | Step::Running) {
-            return;
-        }
-        let mut guests = self.containers.iter().filter(|container| container.runtime == Some(RuntimeKind::Wasm));
-        let of_guest = guests.find_map(|guest| storage::guest_excess(&self.pod, guest.name(), used));
-        if let Some(message) = storage::excess(&self.pod, used).or(of_guest) {
+        self.note_measurement(used.error.as_deref(), context);
+        if !used.is_enforced
+            && matches!(self.step, Step::Preparing | Step::Running)
+            && let Some(message) = storage::excess(&self.pod, used)
+        {
             self.evict(message, false, context);
+        }
+    }
+
+    /// Records an Event for the first measurement that has missed files.
+    pub(crate) fn note_measurement(&mut self, error: Option<&str>, context: &mut Context<'_>) {
+        if let Some(error) = error
+            && !std::mem::replace(&mut self.has_unmeasured_files, true)
+        {
+            let message = format!("Some files do not count as the pod's disk usage: {error}");
+            context.event(&self.pod, None, EventType::Warning, reasons::FAILED_MEASUREMENT, message);
         }
     }
 

@@ -25,6 +25,8 @@ pub(crate) const FAILED_CREATE_POD_SANDBOX: &str = "FailedCreatePodSandBox";
 pub(crate) const FAILED_TO_RETRIEVE_IMAGE_PULL_SECRET: &str = "FailedToRetrieveImagePullSecret";
 /// Coracle's own: Kubernetes has no key-value store for pods.
 pub(crate) const FAILED_KEY_VALUE_CALL: &str = "FailedKeyValueCall";
+/// Coracle's own: a kubelet only logs that it cannot read a pod's files.
+pub(crate) const FAILED_MEASUREMENT: &str = "FailedMeasurement";
 pub(crate) const FAILED_MOUNT: &str = "FailedMount";
 pub(crate) const FAILED_POST_START_HOOK: &str = "FailedPostStartHook";
 pub(crate) const FAILED_PRE_STOP_HOOK: &str = "FailedPreStopHook";

@@ -4,7 +4,7 @@
 
 use coracle_api::Quantity;
 use coracle_api::typed::Container;
-use coracle_runtime::{GUEST_ROOT_BYTES_MAX, StorageUse};
+use coracle_runtime::{StorageLimits, StorageUse};
 use serde_json::Value;
 
 use crate::pod_spec::{PodView, Role};
@@ -26,33 +26,28 @@ pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
     if let Some((name, (limit, _))) = volume {
         return Some(format!("Usage of EmptyDir volume {name:?} exceeds the limit {limit:?}. "));
     }
-    // The pod's own bound is the sum of its containers', where each has one.
-    let mains = pod
-        .containers()
-        .filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar))
-        .map(|(_, container)| limit(container));
-    if let Some(limits) = mains.collect::<Option<Vec<Limit>>>() {
-        let total = limits.iter().map(|(_, limit)| *limit).fold(0, u64::saturating_add);
-        if used.total() > total {
-            let total = if let [(only, _)] = limits.as_slice() { only.clone() } else { total.to_string() };
-            return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {total}. "));
-        }
+    if let Some((total, _)) = pod_limit(pod).filter(|(_, total)| used.total() > *total) {
+        return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {total}. "));
     }
     let limits = pod.containers().filter_map(|(_, container)| Some((container.name(), limit(container)?)));
     let (name, (limit, _)) = { limits }.find(|(name, (_, limit))| beyond(used.containers.get(*name), *limit))?;
     Some(format!("Container {name} exceeded its local ephemeral storage limit {limit:?}. "))
 }
 
-/// The reason to evict a pod for a WebAssembly container that has no limit of its own, if any.
-pub(crate) fn guest_excess(pod: &PodView, name: &str, used: &StorageUse) -> Option<String> {
-    let is_limited = pod.containers().any(|(_, container)| container.name() == name && limit(container).is_some());
-    let default = GUEST_ROOT_BYTES_MAX >> 30;
-    (!is_limited && *used.containers.get(name)? > GUEST_ROOT_BYTES_MAX).then(|| {
-        format!(
-            "Container {name} exceeded its local ephemeral storage limit \"{default}Gi\". \
-             That is the default for WebAssembly: set limits.{STORAGE}, or mount a volume. "
-        )
-    })
+/// The limits of a container, for a runtime that enforces them.
+pub(crate) fn limits(pod: &PodView, container: Container<'_>) -> StorageLimits {
+    StorageLimits { container: limit(container).map(|(_, bytes)| bytes), pod: pod_limit(pod).map(|(_, bytes)| bytes) }
+}
+
+/// The pod's own limit is the sum of its containers', where each has one.
+fn pod_limit(pod: &PodView) -> Option<Limit> {
+    let mains = pod.containers().filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar));
+    let limits: Vec<Limit> = mains.map(|(_, container)| limit(container)).collect::<Option<_>>()?;
+    if let [only] = limits.as_slice() {
+        return Some(only.clone());
+    }
+    let total = limits.iter().map(|(_, limit)| *limit).fold(0, u64::saturating_add);
+    Some((total.to_string(), total))
 }
 
 fn volume_limits(pod: &PodView) -> impl Iterator<Item = (&str, Limit)> {

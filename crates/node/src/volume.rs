@@ -59,6 +59,7 @@ pub(crate) fn contents(
             expects,
             protected: downward.config.protected_paths.clone(),
             fs_group: None,
+            size_limit: None,
         });
     } else if let Some(source) = volume.image().present() {
         let reference = source.reference().to_owned();

@@ -1,7 +1,7 @@
 //! Codes for [`std::io::Error::from_raw_os_error`]. On Windows, wasmtime turns each code into the nearest error of WASI.
 
 #[cfg(unix)]
-pub use libc::{EBUSY, EILSEQ, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM};
+pub use libc::{EBADF, EBUSY, EILSEQ, EISDIR, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM};
 #[cfg(windows)]
 pub use windows::*;
 
@@ -9,10 +9,14 @@ pub use windows::*;
 mod windows {
     use windows_sys::Win32::Foundation;
 
+    /// The descriptor does not suit the call.
+    pub const EBADF: i32 = Foundation::ERROR_INVALID_HANDLE.cast_signed();
     /// The name is in use.
     pub const EBUSY: i32 = Foundation::ERROR_BUSY.cast_signed();
     /// The name is no text.
     pub const EILSEQ: i32 = Foundation::ERROR_INVALID_NAME.cast_signed();
+    /// The file is a directory.
+    pub const EISDIR: i32 = Foundation::ERROR_DIRECTORY_NOT_SUPPORTED.cast_signed();
     /// The path has too many links.
     pub const ELOOP: i32 = Foundation::ERROR_STOPPED_ON_SYMLINK.cast_signed();
     /// The path is too long.

@@ -354,18 +354,18 @@ impl PodWorker {
             resize::parent(self.uid.clone(), sandbox_id.clone(), spec.limits.shared).await.map_err(no_create)?;
         let mut volumes = memory::keep(&self.shared, &docker, &sandbox).await.map_err(no_create)?;
         let (wanted, host_pid) = (spec.clone(), sandbox.namespaces.host_pid);
-        let checked =
-            blocking(move || Ok((crate::volume::protected::masks(&wanted, &mut volumes, host_pid)?, volumes)));
+        let checked = blocking(move || Ok((crate::volume::protected::masks(&wanted, &mut volumes, host_pid), volumes)));
         let (masks, mut volumes) = checked.await.map_err(no_create)?;
+        let masks = masks?;
         let pins = Pins::of(&spec.id);
         match &pins {
             Some(pins) => pins.release(),
             None => memory::share(&self.shared, &docker, &sandbox, &spec, &mut volumes).await.map_err(no_create)?,
         }
         let (dir, wanted) = (self.shared.pod_dir(&self.uid).map_err(no_create)?, spec.clone());
-        let mut mounts = blocking(move || dir.prepare(&wanted, |name| volumes.get(name).cloned(), pins.as_ref()))
+        let mut mounts = blocking(move || Ok(dir.prepare(&wanted, |name| volumes.get(name).cloned(), pins.as_ref())))
             .await
-            .map_err(no_create)?;
+            .map_err(no_create)??;
         mounts.extend(masks);
         let image_user = match spec.security.group {
             Some(_) => images::user(&docker, &spec.image).await.map_err(no_create)?,

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_runtime::{
-    Connecting, ContainerId, Destination, DiskUse, ExistingContainer, ImageError, OpenError, Opening, ProbeAction,
-    ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec,
-    StorageUse, StreamSpec,
+    ClaimsUse, Connecting, ContainerId, Destination, DiskUse, ExistingContainer, ImageError, OpenError, Opening,
+    ProbeAction, ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind,
+    SessionSpec, StorageUse, StreamSpec,
 };
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::BoxStream;
@@ -432,12 +432,14 @@ impl Runtime for DockerRuntime {
                 shared.tell(RuntimeEvent::ImageRemoved { id, result });
             }
             // The WebAssembly runtime measures the claims of all pods, and a node with Docker always has it.
-            RuntimeCommand::MeasureClaims { pod, .. } => shared.tell(RuntimeEvent::ClaimsMeasured { pod, bytes: 0 }),
+            RuntimeCommand::MeasureClaims { pod, .. } => {
+                shared.tell(RuntimeEvent::ClaimsMeasured { pod, used: ClaimsUse::default() })
+            }
             RuntimeCommand::MeasureStorage(pod) => self.spawn(async move {
                 let dir = shared.pod_dir(&pod);
                 let measured = tokio::task::spawn_blocking(move || dir.map(|dir| dir.used()).unwrap_or_default()).await;
                 let containers = stats::written(&shared, &pod).await;
-                let used = StorageUse { containers, ..measured.unwrap_or_default() };
+                let used = StorageUse { containers, has_uncounted_inodes: true, ..measured.unwrap_or_default() };
                 shared.tell(RuntimeEvent::StorageMeasured { pod, used });
             }),
             RuntimeCommand::Stats => self.spawn(async move {

@@ -18,8 +18,10 @@ pub(crate) mod pins;
 pub(crate) mod protected;
 
 use coracle_runtime::{
-    ContainerSpec, FsGroupChangePolicy, Mount, Propagation, Sandbox, StorageUse, VolumeFile, VolumeSource,
+    ContainerError, ContainerSpec, FsGroupChangePolicy, Mount, Propagation, Sandbox, StorageUse, VolumeFile,
+    VolumeSource,
 };
+use coracle_sandbox::usage::measure_volumes;
 use pins::Pins;
 
 /// The most of a termination message that is read: Kubernetes' own bound.
@@ -112,10 +114,7 @@ impl PodDir {
 
     /// The disk usage of the pod's volumes. Docker measures the containers' other files.
     pub(crate) fn used(&self) -> StorageUse {
-        let volumes = fs::read_dir(self.0.join("volumes")).into_iter().flatten().flatten();
-        let size =
-            |volume: fs::DirEntry| (volume.file_name().to_string_lossy().into_owned(), size_below(&volume.path()));
-        StorageUse { volumes: volumes.map(size).collect(), ..StorageUse::default() }
+        measure_volumes(&self.0.join("volumes"))
     }
 
     /// The folder of a volume, and the mode that it has for a group; `None`: it is the node's own.
@@ -171,14 +170,8 @@ impl PodDir {
         spec: &ContainerSpec,
         place_of: impl Fn(&str) -> Option<Backing>,
         pins: Option<&Pins>,
-    ) -> Result<Vec<Mounted>, String> {
-        let message = self.termination_message_path(spec)?;
-        if let Some(parent) = message.parent() {
-            private_dir(parent).map_err(at("make", parent))?;
-        }
-        fs::write(&message, b"").map_err(at("write", &message))?;
-        // Any user of the container may write it.
-        fs::set_permissions(&message, fs::Permissions::from_mode(0o666)).map_err(at("write", &message))?;
+    ) -> Result<Vec<Mounted>, ContainerError> {
+        let message = self.create_termination_message(spec).map_err(ContainerError::Create)?;
         let is_mounted = |path: &str| spec.mounts.iter().any(|mount| same_path(&mount.path, path));
         let own = |host: PathBuf, path: &str, read_only| Mounted::Path {
             host,
@@ -193,8 +186,9 @@ impl PodDir {
             }
         }
         for mount in &spec.mounts {
-            let place = place_of(&mount.volume).ok_or_else(|| format!("volume {:?} is not there", mount.volume))?;
-            mounted.push(resolve(mount, place, pins)?);
+            let place = place_of(&mount.volume).ok_or_else(|| format!("volume {:?} is not there", mount.volume));
+            let resolved = place.and_then(|place| resolve(mount, place, pins));
+            mounted.push(resolved.map_err(|why| ContainerError::of_mount(mount, why))?);
         }
         if !is_mounted(&spec.termination_message_path) {
             mounted.push(own(message, &spec.termination_message_path, false));
@@ -207,8 +201,15 @@ impl PodDir {
         Ok(self.0.join("containers").join(format!("{}-{instance}", name.display())))
     }
 
-    fn termination_message_path(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
-        Ok(self.container(&spec.id.container, spec.id.instance)?.join("termination-message"))
+    /// Makes the empty file for an instance's termination message, and returns its path.
+    fn create_termination_message(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
+        let directory = self.container(&spec.id.container, spec.id.instance)?;
+        private_dir(&directory).map_err(at("make", &directory))?;
+        let message = directory.join("termination-message");
+        fs::write(&message, b"").map_err(at("write", &message))?;
+        // Any user of the container may write it.
+        fs::set_permissions(&message, fs::Permissions::from_mode(0o666)).map_err(at("write", &message))?;
+        Ok(message)
     }
 
     /// An instance's termination message.
@@ -471,19 +472,6 @@ fn resolver(sandbox: &Sandbox) -> String {
 /// Makes a folder that only its owner reads, and those above it.
 pub(crate) fn private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
-/// The disk usage of a whole folder. It follows no links and skips files that vanish meanwhile.
-fn size_below(path: &Path) -> u64 {
-    let (mut total, mut waiting) = (0, vec![path.to_owned()]);
-    while let Some(path) = waiting.pop() {
-        let Ok(found) = fs::symlink_metadata(&path) else { continue };
-        total += found.blocks() * 512;
-        if found.is_dir() {
-            waiting.extend(fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path()));
-        }
-    }
-    total
 }
 
 fn at(what: &str, path: &Path) -> impl FnOnce(io::Error) -> String + use<> {

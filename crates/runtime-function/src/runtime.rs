@@ -16,6 +16,7 @@ use coracle_runtime::{
 };
 use coracle_sandbox::absent::{absent, absent_exit};
 use coracle_sandbox::invocation::working_dir;
+use coracle_sandbox::usage::measure_claims;
 use coracle_sandbox::volume::{self, NodeFiles, PodDir};
 use futures_util::future::{BoxFuture, join_all};
 use tokio::runtime::Handle;
@@ -166,8 +167,7 @@ impl FunctionRuntime {
                 return self.measure(move || RuntimeEvent::StorageMeasured { pod, used: used() });
             }
             (RuntimeCommand::MeasureClaims { pod, folders }, _) => {
-                let bytes = move || folders.iter().map(|folder| volume::size_below(folder)).sum();
-                return self.measure(move || RuntimeEvent::ClaimsMeasured { pod, bytes: bytes() });
+                return self.measure(move || RuntimeEvent::ClaimsMeasured { pod, used: measure_claims(&folders) });
             }
             (RuntimeCommand::Probe { id, container, action, timeout_millis, .. }, _) => {
                 let probing = self.probe(&container, action, Duration::from_millis(timeout_millis));
@@ -202,7 +202,7 @@ impl FunctionRuntime {
             (RuntimeCommand::CreateContainer(spec), pod) => {
                 let id = spec.id.clone();
                 let created = self.create(pod, *spec).await;
-                RuntimeEvent::ContainerCreated { id, result: created.map(|()| None).map_err(ContainerError::Create) }
+                RuntimeEvent::ContainerCreated { id, result: created.map(|()| None) }
             }
             (RuntimeCommand::StartContainer(id), Some(_)) => match self.start(&id) {
                 Ok(()) => return,
@@ -242,14 +242,18 @@ impl FunctionRuntime {
         }
     }
 
-    async fn create(&self, pod: Option<Arc<Pod>>, mut spec: ContainerSpec) -> Result<(), String> {
-        let pod = pod.filter(|_| self.function(&spec.image).is_some()).ok_or(MIXED)?;
+    async fn create(&self, pod: Option<Arc<Pod>>, mut spec: ContainerSpec) -> Result<(), ContainerError> {
+        let pod = pod.filter(|_| self.function(&spec.image).is_some());
+        let pod = pod.ok_or_else(|| ContainerError::Create(MIXED.into()))?;
         if spec.limits.fuel.is_some() || spec.limits.fuel_per_second.is_some() {
-            return Err("a limit of fuel applies only to WebAssembly, and this image is a function".into());
+            let why = "a limit of fuel applies only to WebAssembly, and this image is a function";
+            return Err(ContainerError::Create(why.into()));
         }
         spec.working_dir = working_dir(&spec, "");
-        let (dir, node_files) = (self.dir(&spec.id.pod)?, lock(&pod.node_files).clone());
-        let (files, spec) = blocking(move || Ok((dir.prepare(&spec, &node_files)?, spec))).await?;
+        let dir = self.dir(&spec.id.pod).map_err(ContainerError::Create)?;
+        let node_files = lock(&pod.node_files).clone();
+        let preparing = blocking(move || Ok(dir.prepare(&spec, &node_files).map(|files| (files, spec))));
+        let (files, spec) = preparing.await.map_err(ContainerError::Create)??;
         let instance =
             Instance::new(self.around.clone(), Arc::clone(&pod.sandbox), Arc::clone(&pod.ports), spec, files);
         lock(&pod.containers).insert(instance.spec.id.clone(), Arc::new(instance));

@@ -39,8 +39,6 @@ pub(crate) struct PodAccount {
 #[derive(Debug)]
 pub(crate) struct Account {
     cpu_nanos: AtomicU64,
-    /// `cpu_nanos` at the last call of `take_activity`.
-    seen_nanos: AtomicU64,
     cpu: Quota,
     pod_cpu: Arc<Quota>,
     pub(crate) memory: Arc<MemoryAccount>,
@@ -71,7 +69,6 @@ impl Account {
         let often = (limits.fuel_per_second.unwrap_or(u64::MAX) / 200).clamp(FUEL_INTERVAL_MIN, FUEL_INTERVAL_MAX);
         let account = Self {
             cpu_nanos: AtomicU64::new(0),
-            seen_nanos: AtomicU64::new(u64::MAX),
             cpu: Quota::default(),
             pod_cpu: Arc::clone(&pod.cpu),
             memory: Arc::new(MemoryAccount::in_pod(limits, Arc::clone(&pod.memory), Arc::clone(node))),
@@ -124,12 +121,6 @@ impl Account {
         self.cpu_nanos.fetch_add(nanos, Ordering::Relaxed);
         spend(self.cpu.bucket(), nanos);
         spend(self.pod_cpu.bucket(), nanos);
-    }
-
-    /// Whether the container has run since the last call. The first call returns true.
-    pub(crate) fn take_activity(&self) -> bool {
-        let nanos = self.cpu_nanos.load(Ordering::Relaxed);
-        self.seen_nanos.swap(nanos, Ordering::Relaxed) != nanos
     }
 
     /// Whether its instances have a tank.

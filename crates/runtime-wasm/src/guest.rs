@@ -3,6 +3,7 @@
 pub(crate) mod environment;
 
 use std::any::{Any, TypeId};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -16,6 +17,8 @@ use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
 use crate::account::Account;
 use crate::calls::value::Forwarded;
+use crate::filesystem::changes::Metered;
+use crate::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::limiter::Limiter;
 use crate::platform::ContainerHandle;
 use crate::sockets::wasi1::Descriptors;
@@ -90,6 +93,10 @@ pub struct PodGuest {
     pub(crate) network: GuestNetwork,
     /// The sockets of a core module.
     pub(crate) descriptors: Descriptors,
+    /// The files and directories of a core module.
+    pub(crate) module_files: ModuleFiles,
+    /// The meters of a component's descriptors, by their index in the table. An entry stays until a new descriptor has its index.
+    pub(crate) meters: BTreeMap<u32, Metered>,
     pub(crate) memory: Limiter,
     /// `None`: the program imports only WASI's core.
     pub(crate) states: Option<Arc<States>>,

@@ -3,16 +3,17 @@
 //! This module has no lifecycle rules: a guest's report becomes an event for the agent.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fmt, io};
 
 use coracle_runtime::{
     ContainerId, ContainerSpec, KeyValueAnswering, KeyValueCall, KeyValueError, LogStream, RuntimeEvent, RuntimeHost,
     Sandbox,
 };
+use coracle_sandbox::usage::Full;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
@@ -42,6 +43,8 @@ pub(crate) struct Platform {
     /// The ports on which its clients expect it, and whether it was told that it listens on one of them.
     ports: Vec<u16>,
     listens: AtomicBool,
+    /// Whether the log has named a disk limit.
+    has_met_disk_limit: AtomicBool,
 }
 
 impl fmt::Debug for Platform {
@@ -70,7 +73,17 @@ impl Platform {
             readiness: Mutex::new((true, None)),
             ports: spec.ports.clone(),
             listens: AtomicBool::new(false),
+            has_met_disk_limit: AtomicBool::new(false),
         })
+    }
+
+    /// Names the limit in the log when one first fails a guest's call. The guest itself learns only that the disk is full.
+    pub(crate) fn report_disk_limit(&self, error: &io::Error) {
+        if let Some(full) = error.get_ref().and_then(|cause| cause.downcast_ref::<Full>())
+            && !self.has_met_disk_limit.swap(true, Ordering::Relaxed)
+        {
+            self.log.line(&format!("coracle: {full}"));
+        }
     }
 
     /// A guest listens on a port: the first that its container's spec names makes the container ready where no probe does.

@@ -3,16 +3,16 @@
 mod application;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_api::calls::CallSettings;
 use coracle_images::Image;
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent, Sandbox, StorageUse,
-    VolumeSource, canonical_image_name,
+    ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent, Sandbox, VolumeSource,
+    canonical_image_name,
 };
+use coracle_sandbox::usage::PodUsage;
 
 use crate::absent::absent_exit;
 use crate::account::{Account, PodAccount};
@@ -28,7 +28,7 @@ use crate::shared::Shared;
 use crate::slices::Metering;
 use crate::stdio::Outputs;
 use crate::surroundings::Surroundings;
-use crate::volume::{NodeFiles, PodDir};
+use crate::volume::{NodeFiles, PodDir, Prepared};
 use crate::{container, exit, missing, open_files, volume};
 
 /// Why there is no other pod where each would hold a file that the node needs for itself.
@@ -100,11 +100,21 @@ impl PodWorker {
     async fn create_sandbox(&mut self, sandbox: Sandbox) {
         let result = match self.dir() {
             Ok(_) if open_files::are_scarce() => Err(NO_FILES.to_owned()),
-            Ok(dir) => blocking(move || dir.create().map_err(|error| format!("make the pod's folder: {error}"))).await,
+            Ok(dir) => {
+                let is_new = self.is_gone();
+                blocking(move || {
+                    // The guests from before a restart of the node have ended, and nothing would count their roots.
+                    let cleared = if is_new { dir.remove_roots() } else { Ok(()) };
+                    cleared.and_then(|()| dir.create()).map_err(|error| format!("make the pod's folder: {error}"))
+                })
+                .await
+            }
             Err(error) => Err(error),
         };
         if result.is_ok() {
             self.shared.network.add_pod(&sandbox, self.node_files.open.clone());
+            let usage = self.node_files.usage.get_or_insert_default();
+            self.shared.disk_usage().insert(self.uid.clone(), Arc::clone(usage));
             self.sandbox = Some(sandbox);
         }
         self.tell(RuntimeEvent::SandboxCreated { pod: self.uid.clone(), result });
@@ -124,6 +134,8 @@ impl PodWorker {
             }
         }
         self.shared.network.forget(&self.uid);
+        self.shared.disk_usage().remove(&self.uid);
+        self.node_files.usage = None;
         self.sandbox = None;
         self.tell(RuntimeEvent::SandboxRemoved { pod: self.uid.clone() });
     }
@@ -131,15 +143,16 @@ impl PodWorker {
     async fn write_volume(&mut self, volume: String, source: VolumeSource) {
         let name = volume.clone();
         self.node_files.note(&volume, &source);
-        let result = match (&self.sandbox, self.dir()) {
-            (Some(_), Ok(dir)) => match source {
+        // The pod has its counts as long as its sandbox.
+        let result = match (self.node_files.usage.clone(), self.dir()) {
+            (Some(usage), Ok(dir)) => match source {
                 VolumeSource::Image { reference, policy, logins } => {
                     // In a task of its own: the client of registries panics at some answers.
                     let pulling =
                         tokio::spawn(pull_volume(Arc::clone(&self.shared), dir, name, reference, policy, logins));
                     pulling.await.unwrap_or_else(|error| Err(format!("the pull failed: {error}")))
                 }
-                source => blocking(move || dir.write_volume(&name, &source)).await,
+                source => blocking(move || write_counted_volume(&dir, &name, &source, &usage)).await,
             },
             (None, _) => Err("the pod has no sandbox".to_owned()),
             (_, Err(error)) => Err(error),
@@ -166,8 +179,9 @@ impl PodWorker {
         let mut account = Account::new(&spec.limits, &self.account, &shared.memory, &shared.slicing);
         let metering = if account.metered { Metering::On } else { shared.slicing.metering() };
         if image.config.application.is_some() {
+            let prepared = self.prepare(&spec, None).await?;
             // Boxed, so that other containers have no room for it.
-            let container = Box::pin(self.application(sandbox, &spec, &image, account, metering)).await;
+            let container = Box::pin(self.application(sandbox, &spec, &image, prepared, account, metering)).await;
             self.containers.insert(spec.id, Arc::new(container.map_err(ContainerError::Create)?));
             return Ok(());
         }
@@ -178,15 +192,7 @@ impl PodWorker {
             chosen_program(shared, image, &args[0], &working_dir, &env).await.map_err(ContainerError::Create)?;
         let program = self.program(&spec, &image, metering, &mut account).await.map_err(ContainerError::Create)?;
         self.report_missing(&spec, &program.code().missing);
-        let (dir, wanted) = (self.dir().map_err(ContainerError::Create)?, spec.clone());
-        let (node_files, images) = (self.node_files.clone(), Arc::clone(&shared.images));
-        let prepared = blocking(move || {
-            let prepared = dir.prepare_from(images.files(&image).as_deref(), &wanted, &node_files)?;
-            // A removal at the same time could have left the copy incomplete.
-            let is_gone = image.files.is_some() && images.files(&image).is_none();
-            if is_gone { Err(format!("image {:?} was removed meanwhile", wanted.image)) } else { Ok(prepared) }
-        });
-        let prepared = prepared.await.map_err(ContainerError::Create)?;
+        let prepared = self.prepare(&spec, Some(image)).await?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
         let platform = Arc::new(Platform::new(&shared.host, &spec, &outputs, None).map_err(ContainerError::Create)?);
         let surroundings = Surroundings { args, env, working_dir, mounts: prepared.mounts };
@@ -213,6 +219,22 @@ impl PodWorker {
         );
         self.containers.insert(spec.id, Arc::new(container));
         Ok(())
+    }
+
+    /// Prepares a container's mounts, and its root with the files of `image`.
+    async fn prepare(&self, spec: &ContainerSpec, image: Option<Image>) -> Result<Prepared, ContainerError> {
+        let dir = self.dir().map_err(ContainerError::Create)?;
+        let spec = spec.clone();
+        let node_files = self.node_files.clone();
+        let images = Arc::clone(&self.shared.images);
+        let preparing = blocking(move || {
+            let files = image.as_ref().and_then(|image| images.files(image));
+            let prepared = dir.prepare_from(files.as_deref(), &spec, &node_files);
+            // A removal at the same time could have left the copy incomplete.
+            let is_gone = image.is_some_and(|image| image.files.is_some() && images.files(&image).is_none());
+            if is_gone { Err(format!("image {:?} was removed meanwhile", spec.image)) } else { Ok(prepared) }
+        });
+        preparing.await.map_err(ContainerError::Create)?
     }
 
     /// Compiles a program of a container, and checks that the pod may import its interfaces.
@@ -369,9 +391,9 @@ async fn pull_volume(
     fetcher.unpack(&image, &logins, folder).await.map_err(|error| error.sentence(&image))
 }
 
-/// What a pod has on the disk.
-pub(crate) fn storage(pods_dir: &Path, pod: &Uid) -> StorageUse {
-    volume::one_component(pod.as_str()).map(|name| PodDir(pods_dir.join(name)).used()).unwrap_or_default()
+fn write_counted_volume(dir: &PodDir, volume: &str, source: &VolumeSource, usage: &PodUsage) -> Result<(), String> {
+    dir.write_volume(volume, source)?;
+    dir.count_volume(volume, source, usage).map_err(|error| error.to_string())
 }
 
 /// Work on files, off the threads that answer.

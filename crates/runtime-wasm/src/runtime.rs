@@ -32,7 +32,7 @@ use crate::network::Side;
 use crate::offers::Calls;
 use crate::options::{Placement, WasmOptions};
 use crate::placement::{Inline, Spawner};
-use crate::pod::{self, PodWorker};
+use crate::pod::PodWorker;
 use crate::probe::{self, Target};
 use crate::session;
 use crate::shared::{PullRequest, Shared};
@@ -127,7 +127,7 @@ impl WasmRuntime {
             memory: options.memory,
             network: Arc::default(),
             pods_dir,
-            checking_roots: Arc::default(),
+            disk_usage: Mutex::default(),
             running: Mutex::default(),
             builtin_names: options.builtin_names,
             imports: Mutex::default(),
@@ -335,23 +335,18 @@ impl Runtime for WasmRuntime {
                 });
             }
             RuntimeCommand::MeasureStorage(pod) => {
-                let shared = Arc::clone(&self.shared);
-                self.shared.io.spawn_blocking(move || {
-                    let used = pod::storage(&shared.pods_dir, &pod);
-                    shared.host.event(RuntimeEvent::StorageMeasured { pod, used });
-                });
+                let used = self.shared.disk_usage().get(&pod).map(|usage| usage.ephemeral()).unwrap_or_default();
+                self.tell(RuntimeEvent::StorageMeasured { pod, used });
             }
             RuntimeCommand::MeasureClaims { pod, folders } => {
+                // A pod of containers has no counts here, so its claims are walked.
+                let usage = self.shared.disk_usage().get(&pod).cloned().unwrap_or_default();
                 let host = Arc::clone(&self.shared.host);
                 self.shared.io.spawn_blocking(move || {
-                    let bytes = folders.iter().map(|folder| crate::volume::size_below(folder)).sum();
-                    host.event(RuntimeEvent::ClaimsMeasured { pod, bytes });
+                    host.event(RuntimeEvent::ClaimsMeasured { pod, used: usage.claims(&folders) });
                 });
             }
-            RuntimeCommand::Stats => {
-                self.tell(RuntimeEvent::Stats(self.shared.usage()));
-                self.shared.check_roots();
-            }
+            RuntimeCommand::Stats => self.tell(RuntimeEvent::Stats(self.shared.usage())),
             RuntimeCommand::Probe { id, container, address, action, timeout_millis } => {
                 let shared = Arc::clone(&self.shared);
                 let target = Target { pod: container.pod, container: container.container, address };

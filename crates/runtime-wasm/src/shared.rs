@@ -1,7 +1,7 @@
 //! The state that all pods of a runtime share.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -9,9 +9,10 @@ use coracle_api::Uid;
 use coracle_api::interfaces::{ImageImports, label};
 use coracle_images::{Fetcher, Image, ImageStore};
 use coracle_runtime::{
-    ContainerId, DiskUse, GUEST_ROOT_BYTES_MAX, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent,
-    RuntimeHost, StoredImage, Usage, canonical_image_name,
+    ContainerId, DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent, RuntimeHost, StoredImage,
+    Usage, canonical_image_name,
 };
+use coracle_sandbox::usage::PodUsage;
 
 use crate::compiler::Compiler;
 use crate::container::Container;
@@ -21,7 +22,6 @@ use crate::offers;
 use crate::permits::Permits;
 use crate::placement::{Inline, Spawner};
 use crate::slices::Slicing;
-use crate::volume::PodDir;
 
 /// The parts that outlive any one pod.
 #[derive(Debug)]
@@ -46,8 +46,8 @@ pub(crate) struct Shared {
     pub(crate) network: Arc<Network>,
     /// The folder of the pods' folders.
     pub(crate) pods_dir: PathBuf,
-    /// Locked while roots are measured, so that slow measurements do not pile up.
-    pub(crate) checking_roots: Arc<tokio::sync::Mutex<()>>,
+    /// The disk usage of the pods with a sandbox. It is read here, because a pod's worker may be busy.
+    pub(crate) disk_usage: Mutex<BTreeMap<Uid, Arc<PodUsage>>>,
     /// The running containers, for usage reports and for sessions.
     pub(crate) running: Mutex<BTreeMap<ContainerId, Arc<Container>>>,
     /// The canonical names of the built-in images.
@@ -175,26 +175,8 @@ impl Shared {
         self.running().iter().map(|(id, container)| (id.to_string(), container.account.usage())).collect()
     }
 
-    /// Reports each pod with a root beyond the default bound; the agent decides about it. An idle guest writes nothing, so it is not measured.
-    pub(crate) fn check_roots(self: &Arc<Self>) {
-        let Ok(turn) = Arc::clone(&self.checking_roots).try_lock_owned() else { return };
-        let running = self.running();
-        let active = running.iter().filter(|(_, container)| container.account.take_activity());
-        let pods: BTreeSet<Uid> = active.map(|(id, _)| id.pod.clone()).collect();
-        drop(running);
-        if pods.is_empty() {
-            return;
-        }
-        let shared = Arc::clone(self);
-        self.io.spawn_blocking(move || {
-            let _turn = turn;
-            for pod in pods {
-                let used = PodDir(shared.pods_dir.join(pod.as_str())).used_by_roots();
-                if used.containers.values().any(|bytes| *bytes > GUEST_ROOT_BYTES_MAX) {
-                    shared.host.event(RuntimeEvent::StorageMeasured { pod, used });
-                }
-            }
-        });
+    pub(crate) fn disk_usage(&self) -> MutexGuard<'_, BTreeMap<Uid, Arc<PodUsage>>> {
+        self.disk_usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<ContainerId, Arc<Container>>> {

@@ -3,6 +3,7 @@
 //! A component gets them on first use. An instance for one request seldom needs them, and each folder takes two system calls.
 //! A module has them from its beginning.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 
 use wasmtime::component::{Linker, Resource, ResourceTable};
@@ -11,7 +12,9 @@ use wasmtime_wasi::p1::WasiP1Ctx;
 use wasmtime_wasi::p2::bindings::filesystem::preopens::Host as _;
 use wasmtime_wasi::{FsPerms, WasiCtxBuilder, WasiView as _};
 
+use crate::filesystem::changes::Metered;
 use crate::filesystem::file_of;
+use crate::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::guest::Guest;
 use crate::open_files::OpenFiles;
 use crate::volume::{Mounts, Preopen};
@@ -32,7 +35,11 @@ pub(crate) struct Surroundings {
 
 impl Surroundings {
     /// The context of a module, which gets all of it.
-    pub(crate) fn furnish(&self, mut builder: WasiCtxBuilder, files: &OpenFiles) -> wasmtime::Result<WasiP1Ctx> {
+    pub(crate) fn furnish(
+        &self,
+        mut builder: WasiCtxBuilder,
+        files: &OpenFiles,
+    ) -> wasmtime::Result<(WasiP1Ctx, ModuleFiles)> {
         builder.args(&self.args).envs(&self.env);
         let mut permits = Vec::new();
         for preopen in &self.mounts.preopens {
@@ -40,16 +47,21 @@ impl Surroundings {
             builder.preopened_dir(&preopen.folder.host, &preopen.guest, perms(preopen))?;
         }
         let mut wasi = builder.build_p1();
-        for ((dir, _), permit) in wasi.filesystem().get_directories()?.into_iter().zip(permits) {
-            permit.keep_for(file_of(&wasi.ctx().table.delete(dir)?));
+        let mut preopens = Vec::new();
+        let opened = wasi.filesystem().get_directories()?.into_iter().zip(permits);
+        for (((dir, _), permit), preopen) in opened.zip(&self.mounts.preopens) {
+            let dir = wasi.ctx().table.delete(dir)?;
+            permit.keep_for(file_of(&dir));
+            preopens.push((dir, Metered::Directory(preopen.folder.meter.clone())));
         }
-        Ok(wasi)
+        Ok((wasi, ModuleFiles::new(preopens)))
     }
 
     /// Opens the folders for a component.
     fn open(
         &self,
         table: &mut ResourceTable,
+        meters: &mut BTreeMap<u32, Metered>,
         files: &OpenFiles,
     ) -> wasmtime::Result<Vec<(Resource<Descriptor>, String)>> {
         let open = |preopen: &Preopen| {
@@ -65,7 +77,9 @@ impl Surroundings {
                 files.acquire()?.keep_for(&dir.dir);
                 *in_use = Arc::downgrade(&dir.dir);
             }
-            Ok((table.push(Descriptor::Dir(dir))?, preopen.guest.clone()))
+            let handle = table.push(Descriptor::Dir(dir))?;
+            meters.insert(handle.rep(), Metered::Directory(preopen.folder.meter.clone()));
+            Ok((handle, preopen.guest.clone()))
         };
         self.mounts.preopens.iter().map(open).collect()
     }
@@ -96,7 +110,7 @@ fn add_to_linker(linker: &mut Linker<Guest>, version: &str, working_dir: &str) -
         Box::new(async move {
             slices::has_files().await;
             let guest = &mut **guest.data_mut();
-            Ok((guest.surroundings.open(guest.wasi.ctx().table, &guest.network.pod.files)?,))
+            Ok((guest.surroundings.open(guest.wasi.ctx().table, &mut guest.meters, &guest.network.pod.files)?,))
         })
     })?;
     linker.allow_shadowing(false);

@@ -7,11 +7,13 @@ mod look;
 use std::cell::Cell;
 use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
-use cap_std::fs::{Dir, OpenOptions};
+use coracle_sandbox::usage::Position;
 
+use crate::filesystem::changes::Writer;
 use crate::invocation::absolute;
-use crate::volume::{Access, Location, Mounts};
+use crate::volume::{Access, Creation, Location, Mounts, Opening};
 
 /// The exit code of a failed `tar`.
 const TAR_FAILED: i32 = 2;
@@ -297,57 +299,44 @@ fn place<R: Read>(mounts: &Mounts, path: &Path, entry: &mut tar::Entry<'_, R>) -
         return mounts.locate(path, Access::CreateFolders).map(drop);
     }
     mounts.locate(path.parent().unwrap_or(path), Access::CreateFolders)?;
-    let Location { dir, name, read_only } = mounts.locate(path, Access::NoFollow)?;
-    if read_only {
+    let at = mounts.locate(path, Access::NoFollow)?;
+    if at.read_only {
         return Err(io::ErrorKind::ReadOnlyFilesystem.into());
     }
-    let (dir, guest, path) = (&dir, path, Path::new(&name));
-    if dir.symlink_metadata(path).is_ok_and(|found| found.is_symlink()) {
+    if at.metadata().is_ok_and(|found| found.is_symlink()) {
         // The link may be on the way to a protected path.
-        mounts.locate(guest, Access::Move)?;
+        mounts.locate(path, Access::Move)?;
     }
+    // The existing entry may be a link: the new one takes its place.
+    let vacate = || if at.metadata().is_ok_and(|found| !found.is_dir()) { at.remove_file() } else { Ok(()) };
     match entry.header().entry_type() {
         tar::EntryType::Regular | tar::EntryType::Continuous => {
-            // The existing entry may be a link: the file takes its place.
-            if dir.symlink_metadata(path).is_ok_and(|found| !found.is_dir()) {
-                dir.remove_file(path)?;
-            }
-            let mut file = dir.open_with(path, OpenOptions::new().write(true).create_new(true))?;
-            io::copy(entry, &mut file)?;
+            vacate()?;
+            let new_file = Opening { creation: Creation::Always, truncates: false, reads: false };
+            let file = Arc::new(at.open_for_writing(new_file)?);
+            io::copy(entry, &mut Writer::new(&at, &file)?.cursor(Position::At(0)))?;
             set_mode(&file, entry.header().mode()?)
         }
+        tar::EntryType::Symlink if cfg!(not(unix)) => Err(io::Error::other("links are not supported on this system")),
         tar::EntryType::Symlink => {
             let target = entry.link_name()?.ok_or_else(|| io::Error::other("the link leads nowhere"))?;
-            if dir.symlink_metadata(path).is_ok_and(|found| !found.is_dir()) {
-                dir.remove_file(path)?;
-            }
-            link(dir, &target, path)
+            vacate()?;
+            at.symlink(&target)
         }
         other => Err(io::Error::other(format!("members of type {other:?} are not supported"))),
     }
 }
 
 #[cfg(unix)]
-fn set_mode(file: &cap_std::fs::File, mode: u32) -> io::Result<()> {
-    use cap_std::fs::PermissionsExt as _;
-    file.set_permissions(cap_std::fs::Permissions::from_mode(mode & 0o777))
+fn set_mode(file: &std::fs::File, mode: u32) -> io::Result<()> {
+    use std::os::unix::fs::PermissionsExt as _;
+    file.set_permissions(std::fs::Permissions::from_mode(mode & 0o777))
 }
 
 #[cfg(not(unix))]
 #[expect(clippy::unnecessary_wraps, reason = "it fails on Unix")]
-fn set_mode(_file: &cap_std::fs::File, _mode: u32) -> io::Result<()> {
+fn set_mode(_file: &std::fs::File, _mode: u32) -> io::Result<()> {
     Ok(())
-}
-
-#[cfg(unix)]
-fn link(dir: &Dir, target: &Path, path: &Path) -> io::Result<()> {
-    // It refuses a target that is absolute.
-    dir.symlink(target, path)
-}
-
-#[cfg(not(unix))]
-fn link(_dir: &Dir, _target: &Path, _path: &Path) -> io::Result<()> {
-    Err(io::Error::other("links are not supported on this system"))
 }
 
 #[cfg(test)]
@@ -369,6 +358,28 @@ mod tests {
         (dir, mounts)
     }
 
+    #[test]
+    fn an_archive_that_exceeds_the_containers_limit_is_not_unpacked() {
+        use coracle_runtime::{ContainerId, ContainerSpec};
+
+        use crate::volume::{NodeFiles, PodDir};
+
+        let dir = tempfile::tempdir().unwrap();
+        let mut node = NodeFiles::default();
+        node.usage = Some(Arc::default());
+        let mut spec =
+            ContainerSpec::new(ContainerId { pod: "uid".into(), container: "web".into(), instance: 0 }, "web");
+        spec.storage.container = Some(64 << 10);
+        let prepared = PodDir(dir.path().into()).prepare(&spec, &node).unwrap();
+        let mut header = tar::Header::new_gnu();
+        header.set_size(100 << 10);
+        header.set_mode(0o644);
+        let mut archive = tar::Builder::new(Vec::new());
+        archive.append_data(&mut header, "large", io::repeat(1).take(100 << 10)).unwrap();
+        let error = unpack(&prepared.mounts, "/tmp", &mut archive.into_inner().unwrap().as_slice()).unwrap_err();
+        assert!(error.to_string().starts_with("large: no space left: the container"), "{error}");
+    }
+
     #[cfg(unix)]
     #[test]
     fn no_tool_leads_to_a_protected_path() {
@@ -382,7 +393,10 @@ mod tests {
         std::fs::write(home.join("data/token"), "marker").unwrap();
         std::os::unix::fs::symlink("data", home.join("link")).unwrap();
         let (path, protected) = (home.to_str().unwrap().to_owned(), vec![home.join("data")]);
-        node.note("home", &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None });
+        node.note(
+            "home",
+            &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None, size_limit: None },
+        );
         let (volume, path) = ("home".to_owned(), "/host".to_owned());
         let mounts = vec![Mount { volume, path, sub_path: None, read_only: false, propagation: Propagation::None }];
         let id = ContainerId { pod: "uid".into(), container: "web".to_owned(), instance: 0 };

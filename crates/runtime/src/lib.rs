@@ -20,6 +20,7 @@ mod open_port;
 mod responder;
 mod session;
 mod spec;
+mod storage;
 
 pub use image::{DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, StoredImage};
 pub use image_name::{canonical_image_name, image_id, repository_of};
@@ -34,6 +35,7 @@ pub use spec::{
     Propagation, Resolver, RuntimeKind, Sandbox, Security, SharedLimits, Terminal, VolumeFile, VolumeSource,
     check_memory_limit,
 };
+pub use storage::{ClaimsUse, Footprint, GUEST_ROOT_BYTES_MAX, StorageLimits, StorageUse};
 
 /// A Node with this annotation and the value `fake` has no machine behind it. It is kept Ready, and its pods are data
 /// (the convention of kwok, <https://kwok.sigs.k8s.io/docs/user/kwok-manage-nodes-and-pods/>).
@@ -196,6 +198,8 @@ pub enum RuntimeCommand {
 /// Why a container could not be created or started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerError {
+    /// A `subPath` cannot be mounted, as when it leads out of its volume: `CreateContainerConfigError`.
+    Config(String),
     /// The container cannot be made as its spec says: `CreateContainerError`.
     Create(String),
     /// It was made and cannot be run: `RunContainerError`.
@@ -203,10 +207,15 @@ pub enum ContainerError {
 }
 
 impl ContainerError {
+    /// The error of a mount that failed, with the reason that a kubelet gives it.
+    pub fn of_mount(mount: &Mount, message: String) -> Self {
+        if mount.sub_path.is_some() { Self::Config(message) } else { Self::Create(message) }
+    }
+
     /// The error's message.
     pub fn message(&self) -> &str {
         match self {
-            Self::Create(message) | Self::Run(message) => message,
+            Self::Config(message) | Self::Create(message) | Self::Run(message) => message,
         }
     }
 }
@@ -279,26 +288,6 @@ pub struct Usage {
     pub requests: Option<u64>,
     /// The instances of a guest that failed in a request or a call: by a trap, a limit or a timeout.
     pub traps: Option<u64>,
-}
-
-/// The bytes that a WebAssembly container without `limits.ephemeral-storage` may keep outside volumes. An untrusted guest could fill the disk
-/// that holds the cluster's log otherwise.
-pub const GUEST_ROOT_BYTES_MAX: u64 = 1 << 30;
-
-/// A pod's disk usage in bytes, without logs.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StorageUse {
-    /// Its empty volumes, by name.
-    pub volumes: BTreeMap<String, u64>,
-    /// The bytes that each container has written outside volumes.
-    pub containers: BTreeMap<String, u64>,
-}
-
-impl StorageUse {
-    /// The bytes of all volumes and containers.
-    pub fn total(&self) -> u64 {
-        self.volumes.values().chain(self.containers.values()).fold(0, |all, used| used.saturating_add(all))
-    }
 }
 
 /// An event from a runtime to the agent.
@@ -447,14 +436,14 @@ pub enum RuntimeEvent {
         /// `docker://20.10.24`, or why it cannot be used.
         result: Result<String, String>,
     },
-    /// The disk usage of a pod's claims, without unreadable files.
+    /// The disk usage of a pod's claims.
     ClaimsMeasured {
         /// The pod.
         pod: Uid,
-        /// The bytes of all folders together.
-        bytes: u64,
+        /// The usage of all its claims together.
+        used: ClaimsUse,
     },
-    /// A pod's disk usage, without unreadable files. A runtime also sends it unasked for a guest beyond [`GUEST_ROOT_BYTES_MAX`].
+    /// A pod's disk usage.
     StorageMeasured {
         /// The pod.
         pod: Uid,

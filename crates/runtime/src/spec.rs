@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_api::Uid;
 use serde::{Deserialize, Serialize};
 
-use super::{ContainerId, Login, PullPolicy};
+use super::{ContainerId, Login, PullPolicy, StorageLimits};
 
 /// One of a node's runtimes, which makes sandboxes and runs containers.
 ///
@@ -171,6 +171,8 @@ pub enum VolumeSource {
         protected: Vec<PathBuf>,
         /// `None`: the files keep their group, as those of a `hostPath` do in Kubernetes.
         fs_group: Option<FsGroupChangePolicy>,
+        /// The capacity in bytes of a claim's directory that the node itself made. A runtime that sees the pod's writes enforces it.
+        size_limit: Option<u64>,
     },
     /// Exactly these files, replaced as a whole whenever the command is given again.
     Files(Vec<VolumeFile>),
@@ -366,6 +368,9 @@ pub struct ContainerSpec {
     pub ports: Vec<u16>,
     /// Its limits.
     pub limits: Limits,
+    /// Its disk limits, which never change.
+    #[serde(default)]
+    pub storage: StorageLimits,
     /// `terminationMessagePath`.
     pub termination_message_path: String,
     /// Its rights.
@@ -396,6 +401,7 @@ impl ContainerSpec {
             mounts: Vec::new(),
             ports: Vec::new(),
             limits: Limits::default(),
+            storage: StorageLimits::default(),
             termination_message_path: "/dev/termination-log".into(),
             security: Security::default(),
             terminal: Terminal::default(),

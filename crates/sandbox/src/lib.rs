@@ -7,4 +7,5 @@ pub mod absent;
 pub mod addresses;
 pub mod invocation;
 pub mod open_files;
+pub mod usage;
 pub mod volume;

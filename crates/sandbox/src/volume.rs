@@ -3,6 +3,7 @@
 //! WASI gives guests folders, never single files. [`Mounts`] leads a guest from a file's mount point to the file in its volume.
 //! The termination message is in the container's private root. Where the root is read-only, it gets a folder of its own.
 
+mod changes;
 mod mounts;
 mod root;
 
@@ -16,19 +17,19 @@ use cap_std::ambient_authority;
 use cap_std::fs::{Dir, OpenOptions};
 use coracle_disk::folders;
 use coracle_os::{errno, names};
-use coracle_runtime::{ContainerSpec, Mount, StorageUse, VolumeFile, VolumeSource};
+use coracle_runtime::{ContainerError, ContainerSpec, Mount, StorageUse, VolumeFile, VolumeSource};
 
+pub use self::changes::{Creation, OPEN_ATTEMPTS_MAX, Opening};
 use self::mounts::MountedFile;
 pub use self::mounts::{Access, Location, Mounts, PATH_MAX};
+pub(crate) use self::mounts::{Identity, expect, identity, links};
 use self::root::Root;
 use crate::invocation::absolute;
 use crate::open_files::{OpenFiles, Permit};
+use crate::usage::{Meter, PodUsage, measure_volumes};
 
 /// The most of a termination message that is read: Kubernetes' own bound.
 pub const TERMINATION_MESSAGE_MAX: u64 = 4_096;
-
-/// The file in a container's folder with the size of the image's files. As in Kubernetes, they do not count as the pod's usage.
-const IMAGE_BYTES: &str = "image-bytes";
 
 /// The folder of a pod.
 #[derive(Clone, Debug)]
@@ -41,6 +42,8 @@ pub struct NodeFiles {
     host_paths: BTreeMap<String, (PathBuf, Vec<PathBuf>)>,
     /// Its budget of file descriptors.
     pub open: OpenFiles,
+    /// Its disk usage. `None`: the node does not see the pod's writes.
+    pub usage: Option<Arc<PodUsage>>,
 }
 
 impl NodeFiles {
@@ -88,22 +91,29 @@ pub struct Folder {
     held: Option<Arc<(Dir, Permit)>>,
     /// The descriptor that the container's running components have of it.
     pub in_use: Arc<Mutex<Weak<fs::File>>>,
+    /// Counts the guests' changes in it. `None`: they are not counted.
+    pub meter: Option<Meter>,
 }
 
 impl From<PathBuf> for Folder {
     /// A folder whose name no guest can change.
     fn from(host: PathBuf) -> Self {
-        Self { host, held: None, in_use: Arc::default() }
+        Self::counted(host, None)
     }
 }
 
 impl Folder {
+    fn counted(host: PathBuf, meter: Option<Meter>) -> Self {
+        Self { host, held: None, in_use: Arc::default(), meter }
+    }
+
     /// A folder inside a volume, where guests control the names.
-    fn inside(dir: Dir, path: &Path, open: &OpenFiles) -> io::Result<Self> {
+    fn inside(dir: Dir, path: &Path, meter: Option<Meter>, open: &OpenFiles) -> io::Result<Self> {
         Ok(Self {
             host: path_of_open(&dir, path)?,
             held: Some(Arc::new((dir, open.acquire()?))),
             in_use: Arc::default(),
+            meter,
         })
     }
 
@@ -131,7 +141,6 @@ impl PodDir {
     pub fn write_volume(&self, volume: &str, source: &VolumeSource) -> Result<(), String> {
         let name = one_component(volume)?;
         match source {
-            // The limit is the agent's to watch: a folder has none of its own.
             VolumeSource::EmptyDir { size_limit: _, in_memory: _ } => {
                 fs::create_dir_all(self.scratch().join(name)).map_err(|error| error.to_string())
             }
@@ -139,6 +148,24 @@ impl PodDir {
             VolumeSource::Files(contents) => replace_files(&self.given().join(name), contents),
             VolumeSource::Image { .. } => Err("an image volume takes a registry".to_owned()),
         }
+    }
+
+    /// Begins to count a volume that [`Self::write_volume`] has made, or changes its limit. It walks the files that are there.
+    pub fn count_volume(&self, volume: &str, source: &VolumeSource, usage: &PodUsage) -> io::Result<()> {
+        match source {
+            VolumeSource::EmptyDir { size_limit, .. } => {
+                usage.count_empty_dir(volume, &self.scratch().join(volume), *size_limit)
+            }
+            VolumeSource::HostPath { path, size_limit: Some(limit), .. } => {
+                usage.count_claim(volume, Path::new(path), *limit)
+            }
+            VolumeSource::HostPath { .. } | VolumeSource::Files(_) | VolumeSource::Image { .. } => Ok(()),
+        }
+    }
+
+    /// Removes the roots of all containers, which must have ended.
+    pub fn remove_roots(&self) -> io::Result<()> {
+        folders::remove_dir(&self.0.join("containers"))
     }
 
     /// Volumes that guests write to.
@@ -157,7 +184,7 @@ impl PodDir {
     }
 
     /// Finds or makes everything that a container mounts. Its root starts empty.
-    pub fn prepare(&self, spec: &ContainerSpec, node: &NodeFiles) -> Result<Prepared, String> {
+    pub fn prepare(&self, spec: &ContainerSpec, node: &NodeFiles) -> Result<Prepared, ContainerError> {
         self.prepare_from(None, spec, node)
     }
 
@@ -167,31 +194,49 @@ impl PodDir {
         image: Option<&Path>,
         spec: &ContainerSpec,
         node: &NodeFiles,
-    ) -> Result<Prepared, String> {
-        let own = self.container(spec, spec.id.instance)?;
-        // Each start has a new root. After a restart of the node, the same instance's folder may exist, with a guest's links in it.
-        for old in [&self.container(spec, spec.id.instance.wrapping_sub(1))?, &own] {
-            folders::remove_dir(old).map_err(|error| format!("remove the container's old files: {error}"))?;
-        }
-        folders::create_private_dir(&own).map_err(|error| format!("make the container's folder: {error}"))?;
-        let own = fs::canonicalize(&own).map_err(|error| format!("find the container's folder: {error}"))?;
-        let (mut mounts, mut single_files) = (Mounts::default(), Vec::new());
+    ) -> Result<Prepared, ContainerError> {
+        let own = self.renew_container(spec).map_err(ContainerError::Create)?;
+        let meter = node.usage.as_ref().map(|usage| usage.new_root(spec));
+        let mut mounts = Mounts::default();
+        let mut single_files = Vec::new();
         for (_, protected) in spec.mounts.iter().filter_map(|mount| node.host_paths.get(&mount.volume)) {
             mounts.protect(protected);
         }
         for (number, mount) in spec.mounts.iter().enumerate() {
-            match self.mounted(mount, &mounts, node, &own.join(format!("copy-{number}")))? {
+            let mounted = self.mounted(mount, &mounts, node, &own.join(format!("copy-{number}")));
+            match mounted.map_err(|why| ContainerError::of_mount(mount, why))? {
                 Mounted::Dir(preopen) => mounts.preopens.push(preopen),
-                Mounted::File(file) => single_files.push((file, &mount.path)),
+                Mounted::File(file) => single_files.push((file, mount.path.as_str())),
             }
         }
         if let Some(image) = image {
-            // The size comes first, because the node may measure the pod during the copy.
-            let noted = fs::write(own.join(IMAGE_BYTES), size_below(image).to_string());
-            let copied = noted.and_then(|()| root::copy(image, &own.join("root")));
-            copied.map_err(|error| format!("copy the image's files: {error}"))?;
+            let copied = root::copy(image, &own.join("root"));
+            copied.map_err(|error| ContainerError::Create(format!("copy the image's files: {error}")))?;
         }
-        let root = Root::create(own.join("root"), spec, &mounts.preopens)?;
+        let root = Root::create(own.join("root"), spec, &mounts.preopens, meter).map_err(ContainerError::Create)?;
+        Self::assemble(&own, &root, mounts, single_files, spec, node).map_err(ContainerError::Create)
+    }
+
+    /// Makes an empty directory for a container's instance, in the place of the last one.
+    fn renew_container(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
+        let own = self.container(spec, spec.id.instance)?;
+        // After a restart of the node, the same instance's folder may exist, with a guest's links in it.
+        for old in [&self.container(spec, spec.id.instance.wrapping_sub(1))?, &own] {
+            folders::remove_dir(old).map_err(|error| format!("remove the container's old files: {error}"))?;
+        }
+        folders::create_private_dir(&own).map_err(|error| format!("make the container's folder: {error}"))?;
+        fs::canonicalize(&own).map_err(|error| format!("find the container's folder: {error}"))
+    }
+
+    /// Adds the termination message, the root, the single files and the working directory to the mounted volumes.
+    fn assemble(
+        own: &Path,
+        root: &Root,
+        mut mounts: Mounts,
+        single_files: Vec<(MountedFile, &str)>,
+        spec: &ContainerSpec,
+        node: &NodeFiles,
+    ) -> Result<Prepared, String> {
         let message = PathBuf::from(absolute(&spec.termination_message_path));
         names::check(&message).map_err(|error| format!("make the termination message: {error}"))?;
         if mounts.innermost(&message).is_none() {
@@ -200,7 +245,8 @@ impl PodDir {
             if root.preopen().read_only && parent != "/" {
                 folder = own.join("message");
                 fs::create_dir(&folder).map_err(|error| format!("make {parent}: {error}"))?;
-                mounts.preopens.push(Preopen { folder: folder.clone().into(), guest: parent.into(), read_only: false });
+                let counted = Folder::counted(folder.clone(), root.meter.clone());
+                mounts.preopens.push(Preopen { folder: counted, guest: parent.into(), read_only: false });
             }
             fs::write(folder.join(message.file_name().unwrap_or_default()), b"")
                 .map_err(|error| format!("make the termination message: {error}"))?;
@@ -211,7 +257,7 @@ impl PodDir {
         for (file, path) in single_files {
             names::check(path).map_err(|error| format!("mount {path}: {error}"))?;
             let inside = PathBuf::from(absolute(path));
-            let at = mount_point(&mut mounts, &root, &inside);
+            let at = mount_point(&mut mounts, root, &inside);
             at.and_then(|at| mounts.mount_file(inside, at, file)).map_err(|error| format!("mount {path}: {error}"))?;
         }
         root::start_in(&mut mounts, spec.working_dir.as_deref().unwrap_or("/"), &node.open)?;
@@ -219,21 +265,17 @@ impl PodDir {
         Ok(Prepared { termination_message: PlacedFile { mounts: Arc::clone(&mounts), path: message }, mounts })
     }
 
-    /// The pod's disk usage, without the files that the cluster gave it.
+    /// Walks the files of a pod whose writes the node does not see, without the files that the cluster gave it.
     pub fn used(&self) -> StorageUse {
-        StorageUse { volumes: sizes_in(&self.scratch()).into_iter().collect(), ..self.used_by_roots() }
-    }
-
-    /// The same without volumes.
-    pub fn used_by_roots(&self) -> StorageUse {
-        let mut used = StorageUse::default();
-        for (name, bytes) in sizes_in(&self.0.join("containers")) {
+        let mut used = measure_volumes(&self.scratch());
+        let roots = measure_volumes(&self.0.join("containers"));
+        for (name, bytes) in roots.volumes {
             // A folder is of one instance: `name-0`.
             let container = name.rsplit_once('-').map_or(name.as_str(), |(container, _)| container);
-            let of_image = fs::read_to_string(self.0.join("containers").join(&name).join(IMAGE_BYTES));
-            let of_image = of_image.ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-            *used.containers.entry(container.to_owned()).or_default() += bytes.saturating_sub(of_image);
+            *used.containers.entry(container.to_owned()).or_default() += bytes;
         }
+        used.inodes += roots.inodes;
+        used.error = used.error.or(roots.error);
         used
     }
 
@@ -256,23 +298,29 @@ impl PodDir {
             found.ok_or_else(|| format!("volume {:?} is not there", mount.volume))?
         };
         let read_only = mount.read_only || is_given;
+        let meter = node.usage.as_ref().and_then(|usage| usage.volume(&mount.volume));
         let folder = |folder| Mounted::Dir(Preopen { folder, guest: mount.path.clone(), read_only });
         if sub_path.is_none() && !is_exposed {
-            return Ok(folder(root.into()));
+            return Ok(folder(Folder::counted(root, meter)));
         }
         // Guests may have put links into the path, and may do so at this moment: the mount holds what was opened and checked.
         let mut found = if is_exposed {
             mounts.resolve_host_path(&root, Access::Follow)
         } else {
-            Folder::from(root.clone()).open().map(|dir| Location { dir, name: ".".into(), read_only })
+            Folder::from(root.clone()).open().map(|dir| Location {
+                dir,
+                name: ".".into(),
+                read_only,
+                meter: meter.clone(),
+            })
         };
         let path = sub_path.map(relative).transpose()?;
         if let Some(path) = path {
             found = found.and_then(|volume| {
-                let existing = mounts.resolve(volume.open_dir()?, false, path, Access::Follow);
+                let existing = mounts.resolve(volume.open_dir()?, false, meter.as_ref(), path, Access::Follow);
                 match existing.and_then(|found| found.metadata().map(|_| found)) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                        mounts.resolve(volume.open_dir()?, false, path, Access::CreateFolders)
+                        mounts.resolve(volume.open_dir()?, false, meter.as_ref(), path, Access::CreateFolders)
                     }
                     existing => existing,
                 }
@@ -281,13 +329,13 @@ impl PodDir {
         let host = root.join(path.unwrap_or(Path::new("")));
         let mounted = found.and_then(|found| {
             if found.metadata()?.is_dir() {
-                return Folder::inside(found.open_dir()?, &host, &node.open).map(folder);
+                return Folder::inside(found.open_dir()?, &host, meter, &node.open).map(folder);
             }
             // As in Kubernetes, a file from the cluster keeps the contents that it had at the container's start.
             let folder = if is_given {
                 copy_into(&found, copy)?
             } else {
-                Folder::inside(found.dir, host.parent().unwrap_or(&host), &node.open)?
+                Folder::inside(found.dir, host.parent().unwrap_or(&host), meter, &node.open)?
             };
             Ok(Mounted::File(MountedFile { folder, name: found.name, read_only }))
         });
@@ -340,60 +388,31 @@ fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Loca
     if is_in_root {
         in_root()?;
     }
-    let (dir, read_only) = match mounts.locate(parent, Access::CreateFolders) {
-        Ok(folder) => (folder.dir, folder.read_only && !is_in_root),
+    let point = match mounts.locate(parent, Access::CreateFolders) {
+        // Like the root's other mount points, this one does not count.
+        Ok(folder) if is_in_root => Location { name: name.to_owned(), read_only: false, meter: None, ..folder },
+        Ok(folder) => Location { name: name.to_owned(), ..folder },
         // A read-only volume lacks the folder, so the root's folder of that name covers the place.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let folder = in_root()?;
             let dir = folder.open()?;
             mounts.preopens.push(Preopen { folder, guest: parent.to_string_lossy().into(), read_only: true });
-            (dir, false)
+            Location { dir, name: name.to_owned(), read_only: false, meter: None }
         }
         Err(error) => return Err(error),
     };
     // The name itself may be a protected one.
-    mounts.resolve(dir.try_clone()?, read_only, name.as_ref(), Access::NoFollow)?;
-    let point = Location { dir, name: name.to_owned(), read_only };
+    mounts.resolve(point.dir.try_clone()?, point.read_only, None, name.as_ref(), Access::NoFollow)?;
+    let new_file = Opening { creation: Creation::Always, truncates: false, reads: false };
     match point.metadata() {
         Ok(found) if found.is_dir() => return Err(io::ErrorKind::IsADirectory.into()),
-        Err(_) if !read_only => match point.dir.open_with(name, OpenOptions::new().write(true).create_new(true)) {
+        Err(_) if !point.read_only => match point.open_for_writing(new_file) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         },
         _ => {}
     }
     Ok(point)
-}
-
-/// The disk usage of each entry of a folder.
-fn sizes_in(dir: &Path) -> Vec<(String, u64)> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), size_below(&entry.path()))).collect()
-}
-
-/// The disk usage of a file or a whole folder. It follows no links and skips files that vanish meanwhile.
-pub fn size_below(path: &Path) -> u64 {
-    let (mut total, mut waiting) = (0, vec![path.to_owned()]);
-    while let Some(path) = waiting.pop() {
-        let Ok(found) = fs::symlink_metadata(&path) else { continue };
-        total += on_disk(&found);
-        if found.is_dir() {
-            waiting.extend(fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path()));
-        }
-    }
-    total
-}
-
-/// A file with holes takes up less than its length.
-#[cfg(unix)]
-fn on_disk(found: &fs::Metadata) -> u64 {
-    use std::os::unix::fs::MetadataExt as _;
-    found.blocks() * 512
-}
-
-#[cfg(not(unix))]
-fn on_disk(found: &fs::Metadata) -> u64 {
-    found.len()
 }
 
 /// Reads a container's termination message. A guest may have put anything in its place: only a file inside of the folder is read.

@@ -26,11 +26,27 @@ fn main() {
         "escape" => escape(),
         "swap" => swap(words[1].parse().unwrap(), words.get(2).map_or(UP, String::as_str)),
         "steps" => steps::run(&words[1..]),
+        "fill" => fill(),
         "look" => look(words[1].parse().unwrap()),
         "wait" => drop(fs::read("/data/pipe")),
         "open" => open(words.get(1).map_or(100, |often| often.parse().unwrap())),
         other => panic!("no such task: {other}"),
     }
+}
+
+/// Writes to one stream until it fails and prints the cause, then makes room and writes again.
+fn fill() {
+    use wasip2::filesystem::types::{DescriptorFlags, OpenFlags, PathFlags, filesystem_error_code};
+    use wasip2::io::streams::StreamError;
+
+    let (root, _) = wasip2::filesystem::preopens::get_directories().remove(0);
+    let file = root.open_at(PathFlags::empty(), "log", OpenFlags::CREATE, DescriptorFlags::WRITE).unwrap();
+    let stream = file.append_via_stream().unwrap();
+    let failure = (0..1_000).find_map(|_| stream.blocking_write_and_flush(&[1; 4_096]).err());
+    let Some(StreamError::LastOperationFailed(error)) = failure else { panic!("{failure:?}") };
+    println!("{}", filesystem_error_code(&error).unwrap().name());
+    file.set_size(0).unwrap();
+    stream.blocking_write_and_flush(&[1; 4_096]).unwrap();
 }
 
 /// Names a file outside of its volume in every way there is.

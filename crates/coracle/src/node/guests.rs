@@ -201,7 +201,13 @@ impl Guests {
             let volume = docker.volume_of(&sandbox, &mount.volume).await?;
             mount.read_only |= volume.read_only;
             let (expects, protected) = (volume.expects, volume.protected);
-            let source = VolumeSource::HostPath { path: text_of(volume.path)?, expects, protected, fs_group: None };
+            let source = VolumeSource::HostPath {
+                path: text_of(volume.path)?,
+                expects,
+                protected,
+                fs_group: None,
+                size_limit: None,
+            };
             wasm.command(RuntimeCommand::WriteVolume { pod: uid.clone(), volume: mount.volume.clone(), source });
         }
         Ok(())
@@ -259,6 +265,7 @@ impl Guests {
                 let stored = self.pods().get_mut(pod).map(|pod| std::mem::take(&mut pod.stored)).unwrap_or_default();
                 // Its volumes are Docker's own.
                 used.containers.extend(stored.containers);
+                used.inodes += stored.inodes;
             }
             _ => {}
         }

@@ -5,14 +5,17 @@
 //!
 //! Source of the ranking and the texts: the kubelet's eviction manager. Unlike a kubelet, the node spares a pod whose end cannot help.
 
+mod files;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_api::{Uid, pod};
 use coracle_base::Instant;
-use coracle_runtime::{RuntimeCommand, StorageUse, Usage};
+use coracle_runtime::{ClaimsUse, RuntimeCommand, StorageUse, Usage};
 
+use self::files::PodFiles;
 use super::pods::Pods;
 use crate::context::Context;
 use crate::image_gc::ImageCollector;
@@ -28,8 +31,6 @@ const TRANSITION_PERIOD: Duration = Duration::from_mins(5);
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The pause after a round without a pod to evict, because each round reads all the pods' folders.
 const PAUSE: Duration = Duration::from_secs(10);
-/// The disk usage below which a pod's eviction frees nothing of note.
-const DISK_BYTES_MIN: u64 = 1 << 20;
 
 /// A signal below its threshold.
 #[derive(Clone, Copy, Debug)]
@@ -52,24 +53,28 @@ enum Files {
 #[derive(Debug)]
 enum Round {
     /// The node has asked for the pods' usage.
-    Measuring { since: Instant, awaited: BTreeSet<(Uid, Files)>, disk_bytes: BTreeMap<Uid, u64> },
+    Measuring { since: Instant, awaited: BTreeSet<(Uid, Files)> },
     /// The node waits for the cleanup of an evicted pod.
     Evicting { since: Instant, pod: Uid },
     /// No pod could help.
     Pausing { since: Instant },
 }
 
+/// The relief of one signal, from the start of its shortage to the end.
+#[derive(Debug)]
+struct Relief {
+    round: Round,
+    is_first_round: bool,
+    files: PodFiles,
+}
+
 /// The eviction manager. Measurements alone drive it, so it needs no timer.
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
     /// The signals that were short at the last measurement.
-    rounds: BTreeMap<Signal, Round>,
+    reliefs: BTreeMap<Signal, Relief>,
     /// When each condition of the Node last had a lasting shortage.
     last_short: BTreeMap<&'static str, Instant>,
-    /// The least size of each pod's claims during the current shortage. An eviction frees none of it, so only growth counts.
-    claim_bytes: BTreeMap<Uid, u64>,
-    /// Whether the round has measured a claim for the first time. The next round then follows without a pause, to see it grow.
-    has_new_claims: bool,
 }
 
 impl Eviction {
@@ -91,28 +96,28 @@ impl Eviction {
             available: supply.available,
         });
         let shortages: Vec<Shortage> = shortages.filter(|found| found.available < found.threshold).collect();
-        self.rounds.retain(|signal, _| shortages.iter().any(|shortage| shortage.signal == *signal));
-        if !self.rounds.contains_key(&Signal::NodeDisk) {
-            self.claim_bytes.clear();
-        }
+        self.reliefs.retain(|signal, _| shortages.iter().any(|shortage| shortage.signal == *signal));
         let mut is_evicting = false;
         for shortage in shortages {
             let signal = shortage.signal;
-            let Some(mut round) = self.rounds.remove(&signal) else {
-                self.rounds.insert(signal, begin(signal, pods, images, context));
+            let Some(Relief { mut round, mut is_first_round, files }) = self.reliefs.remove(&signal) else {
+                let round = begin(signal, pods, images, context);
+                self.reliefs.insert(signal, Relief { round, is_first_round: true, files: PodFiles::new(signal) });
                 continue;
             };
             if !matches!(round, Round::Measuring { since, .. } if now < since + SHORTAGE_MIN) {
                 self.last_short.insert(signal.condition(), now);
                 round = match round {
-                    Round::Measuring { since, awaited, disk_bytes }
+                    Round::Measuring { since, awaited }
                         if !is_evicting
                             && (now >= since + WAIT_MAX || (awaited.is_empty() && !images.is_reclaiming())) =>
                     {
-                        let is_hurried = signal == Signal::NodeDisk && std::mem::take(&mut self.has_new_claims);
-                        match evict(shortage, pods, &used(signal, disk_bytes, usage), context) {
-                            Round::Pausing { .. } if is_hurried => begin(signal, pods, images, context),
-                            round => round,
+                        // It takes a second measurement to see which pod fills a claim, or keeps creating files.
+                        let needs_growth = files.has_claims() || signal == Signal::Inodes;
+                        if std::mem::take(&mut is_first_round) && needs_growth {
+                            begin(signal, pods, images, context)
+                        } else {
+                            evict(shortage, pods, &suspects(shortage, pods, &files, usage), context)
                         }
                     }
                     Round::Evicting { since, pod } if now >= since + WAIT_MAX || pods.is_cleaned_up(&pod) => {
@@ -123,7 +128,7 @@ impl Eviction {
                 };
             }
             is_evicting |= matches!(round, Round::Evicting { .. });
-            self.rounds.insert(signal, round);
+            self.reliefs.insert(signal, Relief { round, is_first_round, files });
         }
         self.last_short.retain(|_, last| now < *last + TRANSITION_PERIOD);
         context.shared.pressure = self.last_short.keys().copied().collect();
@@ -131,27 +136,21 @@ impl Eviction {
 
     /// Takes the disk usage of a pod.
     pub(super) fn storage_measured(&mut self, pod: &Uid, used: &StorageUse) {
-        self.count(pod, Files::Ephemeral, used.total());
+        self.awaiting(pod, Files::Ephemeral).for_each(|files| files.set_ephemeral(pod, used));
     }
 
-    /// Takes the size of a pod's claims.
-    pub(super) fn claims_measured(&mut self, pod: &Uid, bytes: u64) {
-        self.has_new_claims |= !self.claim_bytes.contains_key(pod);
-        let least = self.claim_bytes.entry(pod.clone()).or_insert(bytes);
-        *least = bytes.min(*least);
-        let growth = bytes - *least;
-        self.count(pod, Files::Claims, growth);
+    /// Takes the disk usage of a pod's claims.
+    pub(super) fn claims_measured(&mut self, pod: &Uid, used: &ClaimsUse) {
+        self.awaiting(pod, Files::Claims).for_each(|files| files.set_claims(pod, used));
     }
 
-    fn count(&mut self, pod: &Uid, files: Files, bytes: u64) {
-        for round in self.rounds.values_mut() {
-            if let Round::Measuring { awaited, disk_bytes, .. } = round
-                && awaited.remove(&(pod.clone(), files))
-            {
-                let sum = disk_bytes.entry(pod.clone()).or_default();
-                *sum = sum.saturating_add(bytes);
-            }
-        }
+    /// The records of the rounds that have waited for this measurement. They wait no longer.
+    fn awaiting(&mut self, pod: &Uid, files: Files) -> impl Iterator<Item = &mut PodFiles> {
+        let measurement = (pod.clone(), files);
+        self.reliefs.values_mut().filter_map(move |relief| {
+            let Round::Measuring { awaited, .. } = &mut relief.round else { return None };
+            awaited.remove(&measurement).then_some(&mut relief.files)
+        })
     }
 }
 
@@ -168,37 +167,40 @@ fn begin(signal: Signal, pods: &Pods, images: &mut ImageCollector, context: &mut
                 context.command(RuntimeCommand::MeasureStorage(pod.uid.clone()));
                 awaited.insert((pod.uid.clone(), Files::Ephemeral));
                 let folders = claim::local_folders(pod, &context.shared.objects);
-                if signal == Signal::NodeDisk && !folders.is_empty() {
+                if signal != Signal::ImageDisk && !folders.is_empty() {
                     context.command(RuntimeCommand::MeasureClaims { pod: pod.uid.clone(), folders });
                     awaited.insert((pod.uid.clone(), Files::Claims));
                 }
             }
         }
     }
-    Round::Measuring { since: context.now.mono, awaited, disk_bytes: BTreeMap::new() }
+    Round::Measuring { since: context.now.mono, awaited }
 }
 
-/// Each pod's use of a signal's resource. The runtimes count no inodes, so bytes stand in for them.
-fn used(signal: Signal, disk_bytes: BTreeMap<Uid, u64>, usage: &BTreeMap<String, Usage>) -> BTreeMap<Uid, u64> {
+/// The pods whose end may free a signal's resource or stop its consumption, each with its use of the resource.
+fn suspects(shortage: Shortage, pods: &Pods, files: &PodFiles, usage: &BTreeMap<String, Usage>) -> BTreeMap<Uid, u64> {
+    let Shortage { signal, threshold, available } = shortage;
     if !matches!(signal, Signal::Memory | Signal::Pids) {
-        return disk_bytes;
+        let evictable: Vec<&PodView> = pods.evictable().filter(|pod| !pod.is_critical()).collect();
+        return files.suspects(&evictable, threshold - available);
     }
-    let mut pods = BTreeMap::<Uid, u64>::new();
+    let mut used = BTreeMap::<Uid, u64>::new();
     for (container, usage) in usage {
-        let sum = pods.entry(container.split('/').next().unwrap_or_default().into()).or_default();
+        let sum = used.entry(container.split('/').next().unwrap_or_default().into()).or_default();
         *sum = sum.saturating_add(if signal == Signal::Memory { usage.memory_bytes } else { usage.processes });
     }
-    pods
+    used.retain(|_, amount| *amount > 0);
+    used
 }
 
 /// Evicts the first pod of the ranking: pods above their request, then by lowest priority, then by largest excess.
-fn evict(shortage: Shortage, pods: &mut Pods, used: &BTreeMap<Uid, u64>, context: &mut Context<'_>) -> Round {
+fn evict(shortage: Shortage, pods: &mut Pods, suspects: &BTreeMap<Uid, u64>, context: &mut Context<'_>) -> Round {
     let (Shortage { signal, threshold, available }, since) = (shortage, context.now.mono);
     let resource = signal.resource();
     let candidates = pods.evictable().filter_map(|pod| {
-        let used = used.get(&pod.uid).copied().unwrap_or(0);
+        let used = *suspects.get(&pod.uid)?;
         let request = pod::requests(pod.spec().json()).get(resource).map_or(0, |request| request.units());
-        (!pod.is_critical() && may_help(signal, pod, used)).then_some((pod, used, u64::try_from(request).unwrap_or(0)))
+        (!pod.is_critical()).then_some((pod, used, u64::try_from(request).unwrap_or(0)))
     });
     let first = candidates.min_by_key(|&(pod, used, request)| {
         (used <= request, pod.spec().priority().unwrap_or(0), Reverse(i128::from(used) - i128::from(request)))
@@ -218,15 +220,4 @@ fn evict(shortage: Shortage, pods: &mut Pods, used: &BTreeMap<Uid, u64>, context
     node_status::warn(context, reasons::EVICTION_THRESHOLD_MET, format!("Attempting to reclaim {resource}"));
     pods.with(&pod, |worker| worker.evict(message, true, context));
     Round::Evicting { since, pod }
-}
-
-/// Whether the end of a pod may free the resource, or stop its consumption. The node does not measure host paths.
-fn may_help(signal: Signal, pod: &PodView, used: u64) -> bool {
-    match signal {
-        Signal::Memory | Signal::Pids => used > 0,
-        Signal::Inodes => true,
-        Signal::NodeDisk | Signal::ImageDisk => {
-            used >= DISK_BYTES_MIN || pod.spec().volumes().any(|volume| volume.host_path().exists())
-        }
-    }
 }

@@ -407,9 +407,11 @@ impl Pods {
             RuntimeEvent::StorageMeasured { pod, used } => {
                 self.with(&pod, |worker| worker.storage_measured(&used, context));
             }
+            RuntimeEvent::ClaimsMeasured { pod, used } => {
+                self.with(&pod, |worker| worker.note_measurement(used.error.as_deref(), context));
+            }
             RuntimeEvent::ContainerRemoved { .. }
             | RuntimeEvent::Stats(_)
-            | RuntimeEvent::ClaimsMeasured { .. }
             | RuntimeEvent::Images { .. }
             | RuntimeEvent::ImageRemoved { .. }
             | RuntimeEvent::ImageImports(_)

@@ -1,4 +1,4 @@
-//! From a pod's volume over its claim to a path of the node. Runtimes see no difference from a `hostPath`.
+//! From a pod's volume over its claim to a path of the node. Runtimes see a `hostPath`, which may have a size.
 
 use std::path::PathBuf;
 
@@ -94,7 +94,8 @@ pub(super) fn source(
         _ => FsGroupChangePolicy::Always,
     };
     let fs_group = (is_local && !item.persistent_volume_claim().read_only()).then_some(policy);
-    Ok(VolumeSource::HostPath { path: path.to_owned(), expects: expects.to_owned(), protected, fs_group })
+    let size_limit = u64::try_from(volume.capacity().units()).ok().filter(|bytes| is_own && *bytes > 0);
+    Ok(VolumeSource::HostPath { path: path.to_owned(), expects: expects.to_owned(), protected, fs_group, size_limit })
 }
 
 fn bound_volume(pod: &PodView, item: Volume<'_>, objects: &Objects) -> Result<Value, String> {

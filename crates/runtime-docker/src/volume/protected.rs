@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use coracle_runtime::{ContainerSpec, Propagation};
+use coracle_runtime::{ContainerError, ContainerSpec, Propagation};
 
 use super::{Backing, Mounted, relative};
 
@@ -41,25 +41,27 @@ pub(crate) fn masks(
     spec: &ContainerSpec,
     volumes: &mut BTreeMap<String, Backing>,
     host_pid: bool,
-) -> Result<Vec<Mounted>, String> {
+) -> Result<Vec<Mounted>, ContainerError> {
     let mut masks = BTreeMap::new();
     for mount in &spec.mounts {
         let Some(Backing::Host(volume)) = volumes.get_mut(&mount.volume) else { continue };
         if volume.protected.is_empty() {
             continue;
         }
-        volume.path = check(&volume.path, &volume.protected)?;
+        volume.path = check(&volume.path, &volume.protected).map_err(ContainerError::Create)?;
         let source = match &mount.sub_path {
-            Some(sub_path) => check(&volume.path.join(relative(sub_path)?), &volume.protected)?,
+            Some(sub_path) => relative(sub_path)
+                .and_then(|part| check(&volume.path.join(part), &volume.protected))
+                .map_err(ContainerError::Config)?,
             None => volume.path.clone(),
         };
         let mut hidden: Vec<PathBuf> = volume.protected.iter().filter_map(|path| path.canonicalize().ok()).collect();
         if !host_pid {
             if shows_processes(&source) {
-                return Err(format!(
+                return Err(ContainerError::Create(format!(
                     "hostPath {}: only a pod with hostPID may mount the node's processes",
                     source.display()
-                ));
+                )));
             }
             hidden.push(PROC.into());
         }
@@ -68,11 +70,11 @@ pub(crate) fn masks(
         for (path, below) in outermost.filter_map(|path| Some((path, path.strip_prefix(&source).ok()?))) {
             if mount.propagation == Propagation::Bidirectional {
                 // The mask would cover the path on the node, too.
-                return Err(format!(
+                return Err(ContainerError::Create(format!(
                     "hostPath {}: a Bidirectional mount cannot hide {}",
                     source.display(),
                     path.display()
-                ));
+                )));
             }
             for level in below.ancestors().filter(|level| !level.as_os_str().is_empty()) {
                 let target = Path::new(&mount.path).join(level);

@@ -161,7 +161,8 @@ fn masks(home: &Path, path: &str, mount: Mount) -> Result<Vec<String>, String> {
     let protected = ["a/data", "a/data/key", "config", "missing"].map(|name| home.join(name)).into();
     let host = HostPath { path: home.join(path), expects: String::new(), protected };
     let spec = ContainerSpec { mounts: vec![mount], ..spec() };
-    let masks = protected::masks(&spec, &mut [("host".to_owned(), Backing::Host(host))].into(), false)?;
+    let masks = protected::masks(&spec, &mut [("host".to_owned(), Backing::Host(host))].into(), false);
+    let masks = masks.map_err(|error| error.message().to_owned())?;
     let shown = |mask| match mask {
         Mounted::Path { host, path, .. } => format!("{path}={}", host.strip_prefix(home).unwrap_or(&host).display()),
         Mounted::Empty { path } | Mounted::Volume { path, .. } => path,

@@ -1,5 +1,6 @@
 //! The creation of a guest instance from the environment of its container.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use coracle_runtime::{ContainerId, LogStream};
@@ -10,6 +11,7 @@ use wasmtime_wasi_http::WasiHttpCtx;
 
 use super::{Guest, Kind, PodGuest, States, charge_fuel, refuel};
 use crate::account::Account;
+use crate::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::flow::{GuestIn, GuestOut};
 use crate::limiter::Limiter;
 use crate::memory::InstanceMemory;
@@ -53,7 +55,7 @@ pub(crate) enum Stdio {
 }
 
 impl Environment {
-    fn context(&self, code: &Code, files: &OpenFiles, shared: &Shared) -> wasmtime::Result<WasiP1Ctx> {
+    fn context(&self, code: &Code, files: &OpenFiles, shared: &Shared) -> wasmtime::Result<(WasiP1Ctx, ModuleFiles)> {
         let mut builder: WasiCtxBuilder = WasiCtx::builder();
         match &self.stdio {
             Stdio::Log | Stdio::Open(_) => {
@@ -75,9 +77,13 @@ impl Environment {
         if let Some(inline) = &shared.inline {
             inline.furnish(&mut builder);
         }
-        let mut wasi = if code.is_module() { self.surroundings.furnish(builder, files)? } else { builder.build_p1() };
+        let (mut wasi, module_files) = if code.is_module() {
+            self.surroundings.furnish(builder, files)?
+        } else {
+            (builder.build_p1(), ModuleFiles::default())
+        };
         wasi.ctx().table.set_max_capacity(HANDLES_MAX);
-        Ok(wasi)
+        Ok((wasi, module_files))
     }
 
     /// A store for a new instance, bound to the container's account.
@@ -85,7 +91,7 @@ impl Environment {
         let host = &shared.host;
         let uid = self.id.pod.clone();
         let pod = shared.network.pod(&uid).ok_or_else(|| wasmtime::Error::msg("the pod has no sandbox"))?;
-        let wasi = self.context(code, &pod.files, shared)?;
+        let (wasi, module_files) = self.context(code, &pod.files, shared)?;
         let network = GuestNetwork {
             network: Arc::clone(&shared.network),
             host: Arc::clone(host),
@@ -106,6 +112,8 @@ impl Environment {
             surroundings: Arc::clone(&self.surroundings),
             network,
             descriptors: Descriptors::default(),
+            module_files,
+            meters: BTreeMap::new(),
             memory: Limiter(InstanceMemory::new(Arc::clone(&account.memory))),
             account: Arc::clone(account),
             fuel: 0,

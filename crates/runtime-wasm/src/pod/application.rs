@@ -23,7 +23,7 @@ use crate::shared::Shared;
 use crate::slices::Metering;
 use crate::stdio::Outputs;
 use crate::surroundings::Surroundings;
-use crate::volume::{Access, Mounts, PodDir, Preopen, one_component};
+use crate::volume::{Access, Mounts, PodDir, Preopen, Prepared, one_component};
 
 /// The most components of an application. The image store remembers as many programs of one image.
 const COMPONENTS_MAX: usize = 64;
@@ -41,16 +41,17 @@ impl PodWorker {
         sandbox: &Sandbox,
         spec: &ContainerSpec,
         image: &Image,
+        prepared: Prepared,
         mut account: Account,
         metering: Metering,
     ) -> Result<Container, String> {
         let (shared, env) = (&self.shared, environment(spec, sandbox, &[]));
-        let (dir, node_files) = (self.dir()?, self.node_files.clone());
+        let dir = self.dir()?;
+        let mounts = Arc::clone(&prepared.mounts);
         let (own, wanted, stored, variables) = (Arc::clone(shared), spec.clone(), image.clone(), env.clone());
-        let (prepared, application) = blocking(move || {
-            let prepared = dir.prepare(&wanted, &node_files)?;
-            let loaded = load(&own, &stored, &wanted, &variables, &dir, &prepared.mounts);
-            Ok((prepared, loaded.map_err(|why| format!("image {:?}: {why:.SENTENCE_CHARS_MAX$}", wanted.image))?))
+        let application = blocking(move || {
+            let loaded = load(&own, &stored, &wanted, &variables, &dir, &mounts);
+            loaded.map_err(|why| format!("image {:?}: {why:.SENTENCE_CHARS_MAX$}", wanted.image))
         })
         .await?;
         let mut programs = Vec::new();

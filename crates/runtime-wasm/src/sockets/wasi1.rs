@@ -1,7 +1,7 @@
 //! Listening sockets for core modules, so that the stock toolchains of Go, C and zig can build servers.
 //!
 //! WASI 0.1 can accept connections but cannot bind: the host has to supply the listener. Here the descriptor `100000 + PORT` is a TCP
-//! listener at that port of the pod. It opens at its first use. Calls about lower descriptors go to wasmtime's own WASI.
+//! listener at that port of the pod. It opens at its first use. Calls about lower descriptors go to `filesystem/wasi1.rs` or to wasmtime.
 
 mod descriptors;
 
@@ -18,6 +18,7 @@ use wiggle::{GuestMemory, GuestPtr, GuestType as _};
 
 pub(crate) use self::descriptors::Descriptors;
 use self::descriptors::{Call, is_socket, pointer};
+use crate::filesystem::wasi1::descriptors as files;
 use crate::guest::Guest;
 
 /// The module that guests import WASI 0.1 from.
@@ -27,17 +28,17 @@ const SUBSCRIPTIONS_MAX: u32 = 16_384;
 
 /// Replaces the functions of WASI 0.1 that apply to sockets. The linker must allow shadowing.
 pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
-    // Each row has a function, its arguments after the descriptor, and how to call our version and wasmtime's.
+    // Each row has a function, its arguments after the descriptor, and how to call it for a socket and for any other descriptor.
     macro_rules! by_descriptor {
-        ($($name:ident($($argument:ident: $type:ty),*) => ours $(.$ours:tt)?, theirs $(.$theirs:tt)?;)*) => {$(
+        ($($name:ident($($argument:ident: $type:ty),*) => ours $(.$ours:tt)?, $others:ident $([$state:ident])? $(.$theirs:tt)?;)*) => {$(
             linker.func_wrap_async(MODULE, stringify!($name), |mut caller, (fd, $($argument),*): (i32, $($type),*)| {
                 Box::new(async move {
                     let export = caller.get_export("memory");
                     let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
-                    if !is_socket(fd as u32) {
-                        return abi::$name(&mut guest.wasi, &mut memory, fd, $($argument),*)$(.$theirs)?;
-                    }
                     let guest = &mut **guest;
+                    if !is_socket(fd as u32) {
+                        return $others::$name(&mut (*guest)$(.$state)?, &mut memory, fd, $($argument),*)$(.$theirs)?;
+                    }
                     let mut call = Call { open: &mut guest.descriptors, net: &guest.network, memory, fd: fd as u32 };
                     errno(call.$name($($argument),*)$(.$ours)?)
                 })
@@ -45,16 +46,16 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
         )*};
     }
     by_descriptor! {
-        fd_close() => ours, theirs.await;
-        fd_fdstat_get(out: i32) => ours, theirs.await;
-        fd_fdstat_set_flags(flags: i32) => ours, theirs;
-        fd_filestat_get(out: i32) => ours, theirs.await;
-        fd_read(buffers: i32, count: i32, out: i32) => ours.await, theirs.await;
-        fd_write(buffers: i32, count: i32, out: i32) => ours.await, theirs.await;
-        sock_accept(flags: i32, out: i32) => ours.await, theirs;
-        sock_recv(buffers: i32, count: i32, flags: i32, out: i32, out_flags: i32) => ours.await, theirs;
-        sock_send(buffers: i32, count: i32, flags: i32, out: i32) => ours.await, theirs;
-        sock_shutdown(how: i32) => ours, theirs;
+        fd_close() => ours, files.await;
+        fd_fdstat_get(out: i32) => ours, abi[wasi].await;
+        fd_fdstat_set_flags(flags: i32) => ours, files;
+        fd_filestat_get(out: i32) => ours, abi[wasi].await;
+        fd_read(buffers: i32, count: i32, out: i32) => ours.await, abi[wasi].await;
+        fd_write(buffers: i32, count: i32, out: i32) => ours.await, files.await;
+        sock_accept(flags: i32, out: i32) => ours.await, abi[wasi];
+        sock_recv(buffers: i32, count: i32, flags: i32, out: i32, out_flags: i32) => ours.await, abi[wasi];
+        sock_send(buffers: i32, count: i32, flags: i32, out: i32) => ours.await, abi[wasi];
+        sock_shutdown(how: i32) => ours, abi[wasi];
     }
     linker.func_wrap_async(
         MODULE,

@@ -2,13 +2,15 @@
 
 use std::fs;
 
-use coracle_runtime::VolumeSource;
+use coracle_runtime::{
+    ContainerId, ContainerSpec, Footprint, RuntimeCommand, RuntimeEvent, StorageLimits, VolumeSource,
+};
 use coracle_runtime_wasm::WasmOptions;
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::mounts::{PROGRAMS, check, mount, world, write};
 use crate::standard_library::everything;
-use crate::support::{POD, World};
+use crate::support::{OTHER_POD, POD, World, spec};
 
 const MIB: u64 = 1 << 20;
 
@@ -101,4 +103,116 @@ fn the_files_from_before_a_restart_count_at_any_depth_and_each_only_once() {
     write(&world, "v", empty_dir(5 * MIB));
     check(&world, "wasi1", "first", &[mount("v", "/v")], &[("write:1024:/v/a", "ok")]);
     check(&world, "wasi1", "second", &[mount("v/part", "/v")], &[("write:1024:/v/b", "full")]);
+}
+
+/// Runs steps in a container with the volume `v` at `/v`, and returns their results in one line.
+fn run(world: &World, id: &ContainerId, storage: StorageLimits, steps: &[&str]) -> String {
+    let args = ["steps"].iter().chain(steps).map(|step| (*step).to_owned()).collect();
+    let mounts = vec![mount("v", "/v")];
+    world.create(ContainerSpec { id: id.clone(), args, mounts, storage, ..spec("wasi1") }).unwrap();
+    world.start(id).unwrap();
+    assert_eq!(world.exit(id).code, 0);
+    world.log(id, "stdout").replace('\n', " ")
+}
+
+fn main_of(pod: &str, instance: u32) -> ContainerId {
+    ContainerId { pod: pod.into(), container: "main".to_owned(), instance }
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_root_and_its_pod_have_limits_and_a_restart_frees_only_the_root() {
+    let world = World::new();
+    world.runtime.import("wasi1", everything()).unwrap();
+    write(&world, "v", VolumeSource::EmptyDir { size_limit: None, in_memory: false });
+    let limits = StorageLimits { container: Some(MIB), pod: Some(2 * MIB) };
+    let steps = ["write:900:/tmp/a", "write:200:/tmp/b", "write:1000:/v/a", "write:200:/v/b"];
+    assert_eq!(run(&world, &main_of(POD, 0), limits, &steps), "ok full ok full ");
+    assert_eq!(
+        world.log(&main_of(POD, 0), "stderr"),
+        "coracle: no space left: the container outside its volumes (limits.ephemeral-storage) may hold at most 1048576 bytes\n"
+    );
+    let steps = ["write:900:/tmp/a", "write:200:/v/b"];
+    assert_eq!(run(&world, &main_of(POD, 1), limits, &steps), "ok full ");
+
+    world.send(RuntimeCommand::MeasureStorage(POD.into()));
+    let used = world.host.wait("StorageMeasured", |event| match event {
+        RuntimeEvent::StorageMeasured { used, .. } => Some(used.clone()),
+        _ => None,
+    });
+    assert_eq!(used.containers["main"], 900 << 10);
+    assert_eq!(used.volumes["v"], (1_000 + 4 + 4) << 10);
+    assert_eq!(used.inodes, 4);
+
+    let steps = ["append:/tmp/a", "resize:1048577:/tmp/a", "resize:1048576:/tmp/a"];
+    assert_eq!(run(&world, &main_of(POD, 2), StorageLimits::default(), &steps), "ok full ok ", "the default is 1 GiB");
+}
+
+#[needs_wasm_targets]
+#[test]
+fn pods_that_share_a_claim_share_its_size_and_each_answers_for_its_own_writes() {
+    let world = World::new();
+    world.runtime.import("wasi1", everything()).unwrap();
+    world.add_other_pod();
+    let claim = tempfile::tempdir().unwrap();
+    let mount_claim = |pod: &str, size| {
+        let source = VolumeSource::HostPath {
+            path: claim.path().to_str().unwrap().into(),
+            expects: "Directory".into(),
+            protected: Vec::new(),
+            fs_group: None,
+            size_limit: Some(size),
+        };
+        world.send(RuntimeCommand::WriteVolume { pod: pod.into(), volume: "v".into(), source });
+    };
+    let run = |pod, instance, step| run(&world, &main_of(pod, instance), StorageLimits::default(), &[step]);
+    mount_claim(POD, MIB);
+    mount_claim(OTHER_POD, MIB);
+    assert_eq!(run(OTHER_POD, 0, "write:100:/v/other"), "ok ");
+    assert_eq!(run(POD, 0, "write:600:/v/own"), "ok ");
+    assert_eq!(run(OTHER_POD, 1, "extend:400:/v/other"), "full ");
+    mount_claim(OTHER_POD, 2 * MIB);
+    assert_eq!(run(OTHER_POD, 2, "extend:400:/v/other"), "ok ");
+
+    world.send(RuntimeCommand::MeasureClaims { pod: POD.into(), folders: vec![claim.path().to_owned()] });
+    let used = world.host.wait("ClaimsMeasured", |event| match event {
+        RuntimeEvent::ClaimsMeasured { used, .. } => Some(used.clone()),
+        _ => None,
+    });
+    assert_eq!(used.total, Footprint { bytes: (4 + 600 + 500) << 10, inodes: 3 });
+    assert_eq!(used.added, Some(Footprint { bytes: 600 << 10, inodes: 1 }));
+}
+
+#[test]
+fn a_file_in_the_place_of_standard_output_is_counted_too() {
+    const ENOSPC: i32 = 51;
+    let guest = r#"(module
+        (import "wasi_snapshot_preview1" "path_open" (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "fd_renumber" (func $renumber (param i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32)))
+        (memory (export "memory") 1)
+        (data (i32.const 0) "out")
+        ;; One buffer of 65,536 bytes at address 0.
+        (data (i32.const 8) "\00\00\00\00\00\00\01\00")
+        (func (export "_start")
+            (drop (call $open (i32.const 3) (i32.const 0) (i32.const 0) (i32.const 3) (i32.const 1)
+                (i64.const 64) (i64.const 0) (i32.const 0) (i32.const 16)))
+            (drop (call $renumber (i32.load (i32.const 16)) (i32.const 1)))
+            (call $exit (call $write (i32.const 1) (i32.const 8) (i32.const 1) (i32.const 16)))))"#;
+    let exit = World::new().run(guest, |spec| spec.storage.container = Some(32 << 10));
+    assert_eq!(exit.code, ENOSPC);
+}
+
+#[needs_wasm_targets]
+#[test]
+fn a_stream_names_the_cause_of_its_failure_and_takes_writes_again_when_there_is_room() {
+    let world = World::new();
+    let id = world.launch_component("hostile", |spec| {
+        spec.args = vec!["fill".to_owned()];
+        spec.storage.container = Some(32 << 10);
+    });
+    assert_eq!(world.exit(&id).code, 0, "{}", world.log(&id, "stderr"));
+    assert_eq!(world.log(&id, "stdout"), "insufficient-space\n");
+    assert!(world.log(&id, "stderr").starts_with("coracle: no space left"));
 }

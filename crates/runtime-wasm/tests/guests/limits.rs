@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use coracle_runtime::{GUEST_ROOT_BYTES_MAX, RuntimeCommand, RuntimeEvent};
+use coracle_runtime::RuntimeCommand;
 use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 
-use crate::support::{POD, World, filler};
+use crate::support::{World, filler};
 
 /// Grows by 16 pages (1 MiB) until it has grown `steps` times.
 fn grows(steps: u32) -> String {
@@ -230,24 +230,4 @@ fn a_guest_that_spins_ends_with_its_runtime() {
         std::thread::yield_now();
     }
     world.end();
-}
-
-#[test]
-fn a_root_beyond_the_default_bound_is_reported_unasked() {
-    let (state, mut options) = (tempfile::tempdir().unwrap(), WasmOptions::default());
-    options.state_dir = Some(state.path().to_owned());
-    let world = World::with(options);
-    let id = world.launch(SPIN, |_| {});
-    let tmp = state.path().join(format!("pods/{POD}/containers/{}-0", id.container)).join("root/tmp");
-    // Each link counts in full, so the test needs little room.
-    std::fs::write(tmp.join("file"), vec![1_u8; 1 << 20]).unwrap();
-    for number in 0..GUEST_ROOT_BYTES_MAX >> 20 {
-        std::fs::hard_link(tmp.join("file"), tmp.join(number.to_string())).unwrap();
-    }
-    world.send(RuntimeCommand::Stats);
-    let bytes = world.host.wait("StorageMeasured", |event| match event {
-        RuntimeEvent::StorageMeasured { used, .. } => used.containers.get(&id.container).copied(),
-        _ => None,
-    });
-    assert!(bytes > GUEST_ROOT_BYTES_MAX, "{bytes}");
 }

@@ -31,6 +31,7 @@ pub(crate) fn host_path(path: &Path, protected: &[PathBuf]) -> VolumeSource {
         expects: String::new(),
         protected: protected.into(),
         fs_group: None,
+        size_limit: None,
     }
 }
 

@@ -6,6 +6,7 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
 
+const EIO: i32 = 29;
 const ENOSPC: i32 = 51;
 const EXDEV: i32 = 75;
 
@@ -21,6 +22,8 @@ pub fn run(steps: &[String]) {
         match one(&step.split(':').collect::<Vec<_>>(), &mut held) {
             Ok(text) => println!("{text}"),
             Err(error) if error.raw_os_error() == Some(ENOSPC) => println!("full"),
+            // On WASI 0.2, wasi-libc drops the cause of a failed write. `hostile fill` asks for it.
+            Err(error) if cfg!(target_env = "p2") && error.raw_os_error() == Some(EIO) => println!("full"),
             Err(error) if error.raw_os_error() == Some(EXDEV) => println!("cross-device"),
             Err(_) => println!("fails"),
         }

@@ -15,6 +15,7 @@ use coracle_os::errno::{EBUSY, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM};
 use coracle_os::names;
 
 use super::{Folder, Preopen};
+use crate::usage::Meter;
 
 /// The most symbolic links in one path: Linux's bound.
 const LINKS_MAX: usize = 40;
@@ -22,7 +23,7 @@ const LINKS_MAX: usize = 40;
 pub const PATH_MAX: usize = 4_096;
 
 /// A file's device and inode.
-type Identity = (u64, u64);
+pub(crate) type Identity = (u64, u64);
 
 /// The files that a container sees.
 #[derive(Debug, Default)]
@@ -74,6 +75,8 @@ pub struct Location {
     pub name: OsString,
     /// Whether the mount refuses writes.
     pub read_only: bool,
+    /// Counts the changes of the mount. `None`: they are not counted.
+    pub meter: Option<Meter>,
 }
 
 impl Location {
@@ -130,7 +133,8 @@ impl Mounts {
             let why = format!("{}: not in a volume; a Wasm container has no other files", path.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, why));
         };
-        self.resolve(preopen.folder.open()?, preopen.read_only, &Path::new(".").join(rest), access)
+        let folder = &preopen.folder;
+        self.resolve(folder.open()?, preopen.read_only, folder.meter.as_ref(), &Path::new(".").join(rest), access)
     }
 
     /// The place of a container's absolute path on this machine. It fails as [`Self::locate`] does at this moment.
@@ -142,7 +146,15 @@ impl Mounts {
 
     /// Resolves a path below a folder. It fails with `EPERM` where the path leaves the folder, and with `EBUSY` for a move of a
     /// mount point.
-    pub fn resolve(&self, mut dir: Dir, read_only: bool, path: &Path, access: Access) -> io::Result<Location> {
+    pub fn resolve(
+        &self,
+        mut dir: Dir,
+        read_only: bool,
+        meter: Option<&Meter>,
+        path: &Path,
+        access: Access,
+    ) -> io::Result<Location> {
+        let location = |dir, name| Location { dir, name, read_only, meter: meter.cloned() };
         let bytes = path.as_os_str().as_encoded_bytes();
         match bytes.len() {
             0 => return Err(errno(ENOENT)),
@@ -172,17 +184,22 @@ impl Mounts {
                 return match access {
                     _ if !is_last || wants_folder => Err(errno(ENOTDIR)),
                     Access::Move => Err(errno(EBUSY)),
-                    _ => Ok(Location { dir: file.folder.open()?, name: file.name.clone(), read_only: file.read_only }),
+                    _ => Ok(Location {
+                        dir: file.folder.open()?,
+                        name: file.name.clone(),
+                        read_only: file.read_only,
+                        meter: file.folder.meter.clone(),
+                    }),
                 };
             }
             hidden.check_name(&dir, &entry)?;
             let (_, name) = entry;
             let found = match dir.symlink_metadata(&name) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                Err(_) if is_last => return Ok(Location { dir, name, read_only }),
+                Err(_) if is_last => return Ok(location(dir, name)),
                 Err(_) if access == Access::CreateFolders && !read_only => {
                     // Another container may make the same folder at this moment.
-                    let made = dir.create_dir(&name);
+                    let made = location(dir.try_clone()?, name.clone()).create_dir();
                     dir.symlink_metadata(&name).map_err(|missing| made.err().unwrap_or(missing))?
                 }
                 found => found?,
@@ -200,10 +217,10 @@ impl Mounts {
             } else if wants_folder && !found.is_dir() {
                 return Err(errno(ENOTDIR));
             } else {
-                return Ok(Location { dir, name, read_only });
+                return Ok(location(dir, name));
             }
         }
-        Ok(Location { dir, name: ".".into(), read_only })
+        Ok(location(dir, ".".into()))
     }
 
     /// Resolves an absolute path of the node. Only its existing part may have links to absolute paths.
@@ -220,7 +237,7 @@ impl Mounts {
         whole.extend(path.strip_prefix(above).into_iter().flatten());
         let top = whole.ancestors().last().unwrap_or(&whole);
         let rest = Path::new(".").join(whole.strip_prefix(top).unwrap_or(&whole));
-        self.resolve(Dir::open_ambient_dir(top, ambient_authority())?, false, &rest, access)
+        self.resolve(Dir::open_ambient_dir(top, ambient_authority())?, false, None, &rest, access)
     }
 }
 
@@ -271,7 +288,7 @@ fn protected() -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why)
 }
 
-fn errno(code: i32) -> io::Error {
+pub(super) fn errno(code: i32) -> io::Error {
     io::Error::from_raw_os_error(code)
 }
 
@@ -296,16 +313,25 @@ fn open_dir(dir: &Dir, name: &OsStr, found: &Metadata) -> io::Result<Dir> {
 }
 
 /// Fails like a missing file if another file took the expected one's place.
-pub(super) fn expect(expected: Identity, opened: &Metadata) -> io::Result<()> {
+pub(crate) fn expect(expected: Identity, opened: &Metadata) -> io::Result<()> {
     if identity(opened) == expected { Ok(()) } else { Err(errno(ENOENT)) }
 }
 
-pub(super) fn identity(found: &Metadata) -> Identity {
+pub(crate) fn identity(found: &Metadata) -> Identity {
     #[cfg(windows)]
     use cap_fs_ext::MetadataExt as _;
     #[cfg(unix)]
     use cap_std::fs::MetadataExt as _;
     (found.dev(), found.ino())
+}
+
+/// The number of an inode's names.
+pub(crate) fn links(found: &Metadata) -> u64 {
+    #[cfg(windows)]
+    use cap_fs_ext::MetadataExt as _;
+    #[cfg(unix)]
+    use cap_std::fs::MetadataExt as _;
+    found.nlink()
 }
 
 #[cfg(unix)]

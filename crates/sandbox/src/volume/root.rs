@@ -8,6 +8,7 @@ use coracle_runtime::ContainerSpec;
 use super::{Access, Folder, Mounts, Preopen};
 use crate::invocation::absolute;
 use crate::open_files::OpenFiles;
+use crate::usage::Meter;
 
 /// The most levels of a folder that is made for a manifest's path. The libraries create folders recursively.
 const LEVELS_MAX: usize = 64;
@@ -16,12 +17,18 @@ const LEVELS_MAX: usize = 64;
 pub(super) struct Root {
     host: PathBuf,
     read_only: bool,
+    pub(super) meter: Option<Meter>,
 }
 
 impl Root {
     /// Makes the root, with `/tmp` and the mount points, so that a listing shows them.
-    pub(super) fn create(host: PathBuf, spec: &ContainerSpec, mounts: &[Preopen]) -> Result<Self, String> {
-        let root = Self { host, read_only: spec.security.read_only_root };
+    pub(super) fn create(
+        host: PathBuf,
+        spec: &ContainerSpec,
+        mounts: &[Preopen],
+        meter: Option<Meter>,
+    ) -> Result<Self, String> {
+        let root = Self { host, read_only: spec.security.read_only_root, meter };
         // `/tmp` comes first, because it also makes the root for a mount at `/`.
         for path in std::iter::once("/tmp")
             .chain(mounts.iter().map(|mount| mount.guest.as_str()))
@@ -45,7 +52,8 @@ impl Root {
     }
 
     pub(super) fn preopen(&self) -> Preopen {
-        Preopen { folder: self.host.clone().into(), guest: "/".to_owned(), read_only: self.read_only }
+        let folder = Folder::counted(self.host.clone(), self.meter.clone());
+        Preopen { folder, guest: "/".to_owned(), read_only: self.read_only }
     }
 }
 
@@ -92,7 +100,7 @@ pub(super) fn start_in(mounts: &mut Mounts, working_dir: &str, open: &OpenFiles)
     // Other containers may put links into a volume: the folder is made and opened inside of it.
     let found = mounts.locate(path, Access::CreateFolders).map_err(failed)?;
     let host = mounts.innermost(path).map(|(above, rest)| above.folder.host.join(rest)).unwrap_or_default();
-    let folder = Folder::inside(found.dir, &host, open).map_err(failed)?;
+    let folder = Folder::inside(found.dir, &host, found.meter, open).map_err(failed)?;
     mounts.preopens.insert(0, Preopen { folder, guest: working_dir.to_owned(), read_only: found.read_only });
     Ok(())
 }

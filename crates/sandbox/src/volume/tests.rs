@@ -23,7 +23,7 @@ fn mount(path: &str, sub_path: Option<&str>) -> Mount {
 }
 
 fn prepare(pod: &PodDir, spec: &ContainerSpec) -> Result<Prepared, String> {
-    pod.prepare(spec, &NodeFiles::default())
+    pod.prepare(spec, &NodeFiles::default()).map_err(|error| error.message().to_owned())
 }
 
 fn read(prepared: &Prepared, path: &str) -> io::Result<String> {
@@ -189,7 +189,7 @@ fn no_field_of_a_pod_leads_to_a_protected_path() {
     std::os::unix::fs::symlink("data", home.join("link")).unwrap();
     let source = |path: PathBuf| {
         let (path, protected) = (path.to_str().unwrap().to_owned(), vec![home.join("data")]);
-        VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None }
+        VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None, size_limit: None }
     };
     let through_proc = format!("/proc/self/root{}/data", home.display());
     for path in ["data", "data/token", "link", "link/made", &through_proc, "/proc/self", "/dev/null"] {
@@ -206,7 +206,7 @@ fn no_field_of_a_pod_leads_to_a_protected_path() {
     for spec in
         parts.into_iter().chain([ContainerSpec { working_dir: Some("/host/link".into()), ..whole() }, file_inside])
     {
-        assert!(pod.prepare(&spec, &node).unwrap_err().contains("the node hides"), "{spec:?}");
+        assert!(pod.prepare(&spec, &node).unwrap_err().message().contains("the node hides"), "{spec:?}");
     }
     assert!(!home.join("data/made").exists());
     let spec = ContainerSpec { termination_message_path: "/host/data/token".into(), ..whole() };
@@ -250,7 +250,10 @@ fn a_host_path_shows_its_files_but_no_protected_one_under_any_spelling() {
     fs::write(home.join("key"), "secret").and_then(|()| fs::write(home.join("open"), "1")).unwrap();
     fs::hard_link(home.join("key"), home.join("alias")).unwrap();
     let (path, protected) = (home.to_str().unwrap().into(), vec![home.join("key"), home.join("later")]);
-    node.note("config", &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None });
+    node.note(
+        "config",
+        &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None, size_limit: None },
+    );
     let prepared = PodDir(home.join("pod")).prepare(&spec(vec![mount("/host", None)]), &node).unwrap();
     assert_eq!(read(&prepared, "/host/open").unwrap(), "1");
     for name in ["key", "KEY", "key.", "key::$DATA", "alias"] {

@@ -1,6 +1,6 @@
 //! How pods end.
 
-use coracle_runtime::ProbeResult;
+use coracle_runtime::{ProbeResult, StorageLimits, StorageUse};
 use expect_test::expect;
 use serde_json::json;
 
@@ -157,20 +157,31 @@ fn a_pod_that_has_more_on_the_disk_than_its_containers_may_is_evicted() {
 }
 
 #[test]
-fn a_guest_is_evicted_beyond_the_default_size_of_its_root_unless_its_limit_is_higher() {
-    for (limits, bytes, phase) in [
-        (json!({}), 1 << 30, "Running"),
-        (json!({}), (1 << 30) + 1, "Failed"),
-        (json!({"ephemeral-storage": "3Gi"}), 2 << 30, "Running"),
-    ] {
-        let mut h = Harness::new();
-        let mut pod = pod("web");
-        pod["spec"]["containers"][0]["resources"] = json!({"limits": limits, "requests": {"ephemeral-storage": "0"}});
-        h.apply(pod);
-        h.advance(secs(5));
-        h.reports_root("web", bytes);
-        h.advance(secs(20));
-        assert_eq!(h.status("web")["phase"], phase, "{limits}, {bytes}");
-        assert_eq!(h.status("web")["reason"] == "Evicted", phase == "Failed");
+fn a_runtime_that_enforces_the_disk_limits_gets_them_and_its_pod_is_not_evicted() {
+    let mut h = Harness::new();
+    let mut pod = pod("web");
+    let container =
+        |name, limit| json!({"name": name, "image": "img", "resources": {"limits": {"ephemeral-storage": limit}}});
+    pod["spec"]["containers"] = json!([container("c", "1Mi"), container("d", "2Mi")]);
+    h.apply(pod);
+    h.advance(secs(5));
+    assert_eq!(h.storage_limits("c"), StorageLimits { container: Some(1 << 20), pod: Some(3 << 20) });
+    let containers = [("c".to_owned(), 4 << 20)].into();
+    h.reports_storage("web", StorageUse { containers, is_enforced: true, ..StorageUse::default() });
+    h.advance(secs(20));
+    assert_eq!(h.status("web")["phase"], "Running");
+}
+
+#[test]
+fn files_that_cannot_be_measured_are_named_in_one_event() {
+    let mut h = Harness::new();
+    h.apply(pod("web"));
+    h.advance(secs(5));
+    for _ in 0..3 {
+        h.reports_storage("web", StorageUse { error: Some("permission denied".into()), ..StorageUse::default() });
     }
+    let event = expect![[r"
+        +5s Warning FailedMeasurement Some files do not count as the pod's disk usage: permission denied
+    "]];
+    h.check_event("FailedMeasurement", event);
 }

@@ -13,7 +13,7 @@ use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Request, Revisio
 use coracle_api::{resources, storage};
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_runtime::{
-    ContainerId, ContainerSpec, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, StorageUse,
+    ContainerId, ContainerSpec, Footprint, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, StorageUse,
     StoredImage, Usage, VolumeSource,
 };
 use expect_test::Expect;
@@ -27,6 +27,11 @@ const STEPS_MAX: usize = 10_000;
 
 pub(super) fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
+}
+
+/// So many bytes in files of one block.
+fn small_files(bytes: u64) -> Footprint {
+    Footprint { bytes, inodes: bytes / 4_096 }
 }
 
 /// A pod of one container `c` of the image `img`, bound to the node.
@@ -83,6 +88,8 @@ pub(super) struct Harness {
     pub(super) used: BTreeMap<&'static str, u64>,
     /// The size of each pod's claims.
     pub(super) claim_bytes: BTreeMap<&'static str, u64>,
+    /// The bytes that pods have added to their claims, where the runtime sees their writes.
+    pub(super) added_bytes: BTreeMap<&'static str, u64>,
     /// The removable images of the runtime.
     pub(super) images: Vec<StoredImage>,
 }
@@ -163,6 +170,7 @@ impl Harness {
             token_refusal: None,
             used: BTreeMap::new(),
             claim_bytes: BTreeMap::new(),
+            added_bytes: BTreeMap::new(),
             images: Vec::new(),
         };
         harness.step(Input::Tick);
@@ -178,12 +186,11 @@ impl Harness {
     /// Sets every pod's usage of this volume.
     pub(super) fn stores(&mut self, volume: &str, bytes: u64) {
         let volumes = BTreeMap::from([(volume.to_owned(), bytes)]);
-        self.runtime.store(StorageUse { volumes, containers: BTreeMap::new() });
+        self.runtime.store(StorageUse { volumes, ..StorageUse::default() });
     }
 
-    /// The runtime reports the size of a container's own files unasked.
-    pub(super) fn reports_root(&mut self, pod: &str, bytes: u64) {
-        let used = StorageUse { volumes: BTreeMap::new(), containers: BTreeMap::from([("c".to_owned(), bytes)]) };
+    /// The runtime reports a pod's disk usage.
+    pub(super) fn reports_storage(&mut self, pod: &str, used: StorageUse) {
         self.step(Input::Runtime(RuntimeEvent::StorageMeasured { pod: format!("uid-{pod}").as_str().into(), used }));
         self.run_until_idle();
     }
@@ -573,10 +580,12 @@ impl Harness {
             RuntimeEvent::StorageMeasured { pod, used } => {
                 let bytes = pod.as_str().strip_prefix("uid-").and_then(|pod| self.used.get(pod));
                 used.containers.extend(bytes.map(|bytes| ("c".to_owned(), *bytes)));
+                used.inodes = small_files(bytes.copied().unwrap_or(0)).inodes;
             }
-            RuntimeEvent::ClaimsMeasured { pod, bytes } => {
-                *bytes =
-                    pod.as_str().strip_prefix("uid-").and_then(|pod| self.claim_bytes.get(pod)).copied().unwrap_or(0);
+            RuntimeEvent::ClaimsMeasured { pod, used } => {
+                let pod = pod.as_str().strip_prefix("uid-").unwrap_or_default();
+                used.total = small_files(self.claim_bytes.get(pod).copied().unwrap_or(0));
+                used.added = self.added_bytes.get(pod).copied().map(small_files);
             }
             RuntimeEvent::Images { images, .. } => images.clone_from(&self.images),
             RuntimeEvent::ImageRemoved { id, .. } => self.images.retain(|image| image.id != *id),
@@ -649,6 +658,10 @@ impl Harness {
     }
 
     /// The limits that the runtime was last given for a container.
+    pub(super) fn storage_limits(&self, container: &str) -> coracle_runtime::StorageLimits {
+        self.specs[container].storage
+    }
+
     pub(super) fn limits(&self, container: &str) -> coracle_runtime::Limits {
         self.specs[container].limits
     }

@@ -170,11 +170,10 @@ fn a_short_disk_evicts_the_pod_whose_claim_grows_and_spares_its_readers_and_a_la
     assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["hog"]);
 }
 
-/// Runs a pod that writes to a claim of its own name.
-fn run_with_claim(h: &mut Harness, name: &'static str) {
-    h.local_claim(name);
+/// Runs a pod that may write to a claim.
+fn run_with_claim(h: &mut Harness, name: &'static str, claim: &str) {
     let container = json!({"name": "c", "image": "img", "volumeMounts": [{"name": "v", "mountPath": "/data"}]});
-    let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": name}});
+    let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": claim}});
     run(h, name, 0, None, json!({"containers": [container], "volumes": [volume]}));
 }
 
@@ -182,7 +181,8 @@ fn run_with_claim(h: &mut Harness, name: &'static str) {
 fn a_claim_that_exhausts_the_disk_or_its_inodes_gets_only_its_writer_evicted() {
     for signal in [Signal::NodeDisk, Signal::Inodes] {
         let mut h = Harness::new();
-        run_with_claim(&mut h, "hog");
+        h.local_claim("data");
+        run_with_claim(&mut h, "hog", "data");
         run(&mut h, "idle", 0, None, json!({}));
         run(&mut h, "with-files", 2, None, json!({}));
         for second in 0..5 {
@@ -191,6 +191,28 @@ fn a_claim_that_exhausts_the_disk_or_its_inodes_gets_only_its_writer_evicted() {
         }
         assert_eq!(evicted_by(&mut h, signal), ["hog"], "{signal:?}");
     }
+}
+
+#[test]
+fn of_two_pods_that_share_a_claim_only_the_one_that_fills_it_is_evicted() {
+    let mut h = Harness::new();
+    h.local_claim("shared");
+    run_with_claim(&mut h, "a-quiet", "shared");
+    run_with_claim(&mut h, "hog", "shared");
+    for second in 0..5 {
+        h.claim_bytes.extend(["a-quiet", "hog"].map(|name| (name, (500 + 10 * second) * MIB)));
+        h.added_bytes.extend([("a-quiet", 400 * MIB), ("hog", (100 + 10 * second) * MIB)]);
+        measure(&mut h, Signal::NodeDisk, 0, 1);
+    }
+    assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["hog"]);
+}
+
+#[test]
+fn a_lack_of_inodes_evicts_the_pod_that_has_them() {
+    let mut h = Harness::new();
+    run(&mut h, "few", 2, None, json!({}));
+    run(&mut h, "many", 500, None, json!({}));
+    assert_eq!(evicted_by(&mut h, Signal::Inodes), ["many"]);
 }
 
 #[test]

@@ -1,0 +1,198 @@
+//! The calls that change a guest's disk usage, as all versions of WASI share them.
+//!
+//! The node carries these calls out itself, in the place of wasmtime, so that each one is counted and fails at a limit.
+//! All functions here wait for the disk.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use coracle_os::errno::{EBADF, EISDIR, ENOTDIR, EPERM};
+use coracle_sandbox::usage::{FileMeter, Meter, Position};
+use wasmtime_wasi::filesystem::{Descriptor, Dir};
+
+use crate::volume::{Access, Creation, Location, Mounts, Opening};
+
+/// What counts the changes through one descriptor.
+#[derive(Clone, Debug)]
+pub(crate) enum Metered {
+    /// `None`: the mount is not counted.
+    Directory(Option<Meter>),
+    File(FileMeter),
+}
+
+impl Metered {
+    /// For a descriptor that was just opened in the mount of `meter`.
+    pub(super) fn new(descriptor: &Descriptor, meter: Option<Meter>) -> io::Result<Self> {
+        Ok(match descriptor {
+            Descriptor::Dir(_) => Self::Directory(meter),
+            Descriptor::File(file) => Self::File(FileMeter::new(meter.as_ref(), &file.file)?),
+        })
+    }
+
+    /// A path below this descriptor.
+    pub(super) fn path(&self, descriptor: &Descriptor, path: String) -> io::Result<GuestPath> {
+        match (self, descriptor) {
+            (Self::Directory(meter), Descriptor::Dir(start)) => {
+                Ok(GuestPath { start: start.clone(), meter: meter.clone(), path })
+            }
+            _ => Err(io::Error::from_raw_os_error(ENOTDIR)),
+        }
+    }
+
+    /// The means to write to this descriptor.
+    pub(super) fn writer(&self, descriptor: &Descriptor) -> io::Result<Writer> {
+        match (self, descriptor) {
+            (_, Descriptor::File(file)) if file.perms.write_not_permitted() => Err(io::Error::from_raw_os_error(EPERM)),
+            (Self::File(meter), Descriptor::File(file)) => {
+                Ok(Writer { file: Arc::clone(&file.file), meter: meter.clone() })
+            }
+            _ => Err(io::Error::from_raw_os_error(EBADF)),
+        }
+    }
+}
+
+/// An open file whose writes are counted.
+#[derive(Clone)]
+pub(crate) struct Writer {
+    file: Arc<File>,
+    meter: FileMeter,
+}
+
+impl Writer {
+    /// For a file that was just opened at `location`.
+    pub(crate) fn new(location: &Location, file: &Arc<File>) -> io::Result<Self> {
+        Ok(Self { file: Arc::clone(file), meter: FileMeter::new(location.meter.as_ref(), file)? })
+    }
+
+    /// Writes all bytes or fails, and returns the offset after them.
+    pub(super) fn write_at(&self, position: Position, bytes: &[u8]) -> io::Result<u64> {
+        self.meter.write(&self.file, position, bytes)
+    }
+
+    pub(super) fn set_len(&self, length: u64) -> io::Result<()> {
+        self.meter.set_len(&self.file, length)
+    }
+
+    /// Consecutive writes from a position on.
+    pub(crate) fn cursor(self, position: Position) -> Cursor {
+        Cursor { writer: self, position }
+    }
+}
+
+/// A file with the position of its next write.
+pub(crate) struct Cursor {
+    writer: Writer,
+    position: Position,
+}
+
+impl io::Write for Cursor {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let end = self.writer.write_at(self.position, bytes)?;
+        if let Position::At(offset) = &mut self.position {
+            *offset = end;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A guest's path, with the directory in which it starts.
+#[derive(Clone)]
+pub(super) struct GuestPath {
+    start: Dir,
+    pub(super) meter: Option<Meter>,
+    pub(super) path: String,
+}
+
+impl GuestPath {
+    pub(super) fn locate(&self, mounts: &Mounts, access: Access) -> io::Result<Location> {
+        let start = cap_std::fs::Dir::from_std_file(self.start.dir.try_clone()?);
+        let read_only = self.start.perms.write_not_permitted();
+        mounts.resolve(start, read_only, self.meter.as_ref(), Path::new(&self.path), access)
+    }
+}
+
+/// A call that adds, moves or removes a name.
+pub(super) enum NameChange {
+    CreateDirectory(GuestPath),
+    Symlink { target: String, at: GuestPath },
+    Link { from: GuestPath, to: GuestPath, follows: bool },
+    Rename { from: GuestPath, to: GuestPath },
+    RemoveDirectory(GuestPath),
+    Unlink(GuestPath),
+}
+
+impl NameChange {
+    pub(super) fn carry_out(&self, mounts: &Mounts) -> io::Result<()> {
+        let new = |path: &GuestPath| path.locate(mounts, Access::NoFollow);
+        let moved = |path: &GuestPath| path.locate(mounts, Access::Move);
+        match self {
+            Self::CreateDirectory(at) => new(at)?.create_dir(),
+            Self::Symlink { target, at } => new(at)?.symlink(Path::new(target)),
+            // wasmtime refuses this flag too.
+            Self::Link { follows: true, .. } => Err(io::ErrorKind::InvalidInput.into()),
+            // A path that ends with a slash names a directory, which no link can be.
+            Self::Link { to, .. } if to.path.ends_with('/') => Err(io::ErrorKind::NotFound.into()),
+            Self::Link { from, to, .. } => moved(from)?.hard_link(&new(to)?),
+            Self::Rename { from, to } => moved(from)?.rename(&moved(to)?),
+            Self::RemoveDirectory(at) => moved(at)?.remove_dir(),
+            Self::Unlink(at) => moved(at)?.remove_file(),
+        }
+    }
+}
+
+/// The flags of a call that opens a path.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OpenRequest {
+    pub(super) follows: bool,
+    pub(super) creates: bool,
+    pub(super) is_exclusive: bool,
+    pub(super) truncates: bool,
+    pub(super) wants_directory: bool,
+    pub(super) reads: bool,
+    /// It has one of the flags for synchronous writes.
+    pub(super) syncs: bool,
+}
+
+/// A file that [`OpenRequest::open`] has opened.
+pub(super) struct OpenedFile {
+    pub(super) file: File,
+    pub(super) meter: Option<Meter>,
+}
+
+impl OpenRequest {
+    pub(super) fn access(self) -> Access {
+        Access::following(self.follows && !self.is_exclusive)
+    }
+
+    /// Whether the call itself may change the disk usage. wasmtime opens the other paths.
+    pub(super) fn changes_usage(self) -> bool {
+        self.creates || self.truncates
+    }
+
+    /// Creates or truncates a file. It refuses the same flags as wasmtime does.
+    pub(super) fn open(self, path: &GuestPath, mounts: &Mounts) -> io::Result<OpenedFile> {
+        if self.syncs {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        if self.wants_directory {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        if path.path.ends_with('/') {
+            return Err(io::Error::from_raw_os_error(EISDIR));
+        }
+        let creation = match (self.creates, self.is_exclusive) {
+            (false, _) => Creation::Never,
+            (true, false) => Creation::IfMissing,
+            (true, true) => Creation::Always,
+        };
+        let location = path.locate(mounts, self.access())?;
+        let file = location.open_for_writing(Opening { creation, truncates: self.truncates, reads: self.reads })?;
+        Ok(OpenedFile { file, meter: location.meter })
+    }
+}

@@ -1,0 +1,27 @@
+//! The disk usage of pods.
+//!
+//! The node carries out every write of a WebAssembly guest, so it counts there and fails a write at a limit: see [`Meter`].
+//! It does not see the writes of containers and functions, so it walks their directories: see [`measure`]. The same walk gives a meter
+//! its first count.
+
+mod budget;
+mod file;
+mod ledger;
+mod pod;
+mod walk;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use self::budget::Full;
+pub use self::file::{FileMeter, Position};
+pub use self::ledger::Meter;
+pub(crate) use self::ledger::{BLOCK_BYTES, cost};
+pub use self::pod::PodUsage;
+pub use self::walk::{Measured, WalkError, measure, measure_claims, measure_volumes};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,123 @@
+//! A limit on disk usage, and the usage that counts against it.
+
+use std::fs::File;
+use std::sync::{Arc, Mutex, Weak};
+
+use coracle_runtime::Footprint;
+
+use super::lock;
+
+/// A change does not fit into a limit. It is the cause of an error of the kind [`std::io::ErrorKind::StorageFull`].
+#[derive(Debug, thiserror::Error)]
+#[error("no space left: {subject} may hold at most {limit} bytes")]
+pub struct Full {
+    subject: String,
+    limit: u64,
+}
+
+/// The usage of one directory or of a whole pod, with its limit.
+#[derive(Debug, Default)]
+pub(super) struct Budget {
+    /// What it is for, and how a user changes the limit.
+    subject: String,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// In bytes.
+    limit: Option<u64>,
+    /// The files that have a name, and the reservations of changes in progress.
+    named: Footprint,
+    /// The files that lost their last name while they were open.
+    unlinked: Vec<Arc<OpenInode>>,
+}
+
+impl State {
+    fn used(&mut self) -> Footprint {
+        // Nothing reports the last close of a file, so each look at the usage checks for it.
+        self.unlinked.retain(|inode| inode.is_open());
+        self.unlinked.iter().filter_map(|inode| lock(&inode.0).unlinked).fold(self.named, Footprint::plus)
+    }
+}
+
+impl Budget {
+    pub(super) fn new(subject: String) -> Self {
+        Self { subject, state: Mutex::default() }
+    }
+
+    pub(super) fn set_limit(&self, bytes: Option<u64>) {
+        lock(&self.state).limit = bytes;
+    }
+
+    pub(super) fn used(&self) -> Footprint {
+        lock(&self.state).used()
+    }
+
+    /// The usage without the unlinked files.
+    pub(super) fn named(&self) -> Footprint {
+        lock(&self.state).named
+    }
+
+    /// Adds an amount, if the usage then stays within the limit.
+    pub(super) fn try_add(&self, amount: Footprint) -> Result<(), Full> {
+        let mut state = lock(&self.state);
+        let limit = state.limit.unwrap_or(u64::MAX);
+        if state.used().bytes.checked_add(amount.bytes).is_none_or(|bytes| bytes > limit) {
+            return Err(Full { subject: self.subject.clone(), limit });
+        }
+        state.named = state.named.plus(amount);
+        Ok(())
+    }
+
+    /// Records that files have changed their size, regardless of the limit.
+    pub(super) fn replace(&self, before: Footprint, after: Footprint) {
+        let mut state = lock(&self.state);
+        state.named = state.named.plus(after).minus(before);
+    }
+
+    /// Counts an unlinked file until its last descriptor closes.
+    pub(super) fn hold(&self, inode: &Arc<OpenInode>) {
+        let mut state = lock(&self.state);
+        state.unlinked.retain(|inode| inode.is_open());
+        state.unlinked.push(Arc::clone(inode));
+    }
+}
+
+/// A file that guests have opened.
+#[derive(Debug)]
+pub(super) struct OpenInode(Mutex<Opened>);
+
+#[derive(Debug)]
+struct Opened {
+    /// Streams share a descriptor with the guest's handle, so only its last reference tells when it closes.
+    descriptors: Vec<Weak<File>>,
+    /// Its size, once it has no name.
+    unlinked: Option<Footprint>,
+}
+
+impl OpenInode {
+    pub(super) fn new(descriptor: &Arc<File>) -> Self {
+        Self(Mutex::new(Opened { descriptors: vec![Arc::downgrade(descriptor)], unlinked: None }))
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        lock(&self.0).descriptors.iter().any(|descriptor| descriptor.strong_count() > 0)
+    }
+
+    /// Adds a descriptor. Returns false if all others have closed: the inode's number may belong to another file by now.
+    pub(super) fn join(&self, descriptor: &Arc<File>) -> bool {
+        let mut opened = lock(&self.0);
+        opened.descriptors.retain(|descriptor| descriptor.strong_count() > 0);
+        let is_open = !opened.descriptors.is_empty();
+        if is_open {
+            opened.descriptors.push(Arc::downgrade(descriptor));
+        }
+        is_open
+    }
+
+    /// Sets the size of the file, which has no name any more. Returns true the first time.
+    pub(super) fn set_unlinked(&self, size: Footprint) -> bool {
+        lock(&self.0).unlinked.replace(size).is_none()
+    }
+}

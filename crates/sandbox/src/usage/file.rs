@@ -1,0 +1,126 @@
+//! Counted writes to an open file.
+
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+use cap_std::fs::Metadata;
+
+use super::budget::OpenInode;
+use super::ledger::{Meter, cost, cost_of_length};
+
+/// Where a write begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Position {
+    /// At this offset in bytes.
+    At(u64),
+    /// At the end of the file.
+    End,
+}
+
+/// The meter of one descriptor. It does not keep the descriptor open, so each call takes it as an argument.
+#[derive(Clone, Debug)]
+pub struct FileMeter {
+    meter: Meter,
+    inode: Arc<OpenInode>,
+}
+
+impl FileMeter {
+    /// Takes note of a new descriptor in the directory of `meter`. Even one that only reads keeps an unlinked file on the disk.
+    ///
+    /// # Errors
+    ///
+    /// When the system does not report the file's metadata.
+    pub fn new(meter: Option<&Meter>, file: &Arc<File>) -> io::Result<Self> {
+        // A pipe takes no space, and a write to it could hold the directory's lock for ever.
+        let is_regular = file.metadata()?.is_file();
+        let meter = meter.filter(|_| is_regular).cloned().unwrap_or_default();
+        let inode = meter.opened(file)?;
+        Ok(Self { meter, inode })
+    }
+
+    /// Writes all bytes, and returns the offset after them.
+    ///
+    /// # Errors
+    ///
+    /// [`io::ErrorKind::StorageFull`] if they do not all fit into the limits. None is written then. Otherwise the system's error.
+    pub fn write(&self, file: &File, position: Position, bytes: &[u8]) -> io::Result<u64> {
+        let end = |length: u64| match position {
+            Position::At(offset) => offset.saturating_add(bytes.len() as u64),
+            Position::End => length.saturating_add(bytes.len() as u64),
+        };
+        // An empty write extends no file, wherever it begins.
+        let new_length = |length: u64| if bytes.is_empty() { length } else { length.max(end(length)) };
+        let write = |length: u64| match position {
+            Position::At(offset) => write_at(file, bytes, offset),
+            Position::End => append(file, bytes, length),
+        };
+        self.change(file, new_length, write).map(end)
+    }
+
+    /// Truncates or extends the file.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::write`].
+    pub fn set_len(&self, file: &File, length: u64) -> io::Result<()> {
+        self.change(file, |_| length, |_| file.set_len(length)).map(drop)
+    }
+
+    /// Runs `work` if the new length fits. Both functions get the present length, which is also the result.
+    fn change(
+        &self,
+        file: &File,
+        new_length: impl FnOnce(u64) -> u64,
+        work: impl FnOnce(u64) -> io::Result<()>,
+    ) -> io::Result<u64> {
+        let mut change = self.meter.begin();
+        let before = Metadata::from_file(file)?;
+        let expected = cost_of_length(new_length(before.len()));
+        let growth = expected.minus(cost(&before)).bytes;
+        if growth > 0 {
+            change.reserve(growth)?;
+        }
+        let result = work(before.len());
+        // A failed write may have written a part.
+        if expected != cost(&before) {
+            change.record_resize(&self.inode, &before, &Metadata::from_file(file)?);
+        }
+        result.map(|()| before.len())
+    }
+}
+
+#[cfg(unix)]
+fn write_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+    std::os::unix::fs::FileExt::write_all_at(file, bytes, offset)
+}
+
+/// The system finds the end, because a process outside the node may append to the same file.
+#[cfg(unix)]
+fn append(mut file: &File, bytes: &[u8], _length: u64) -> io::Result<()> {
+    use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+
+    let flags = fcntl_getfl(file)?;
+    fcntl_setfl(file, flags | OFlags::APPEND)?;
+    let written = io::Write::write_all(&mut file, bytes);
+    fcntl_setfl(file, flags)?;
+    written
+}
+
+#[cfg(windows)]
+fn write_at(file: &File, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
+    while !bytes.is_empty() {
+        let count = std::os::windows::fs::FileExt::seek_write(file, bytes, offset)?;
+        if count == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        bytes = &bytes[count..];
+        offset += count as u64;
+    }
+    Ok(())
+}
+
+#[cfg(windows)]
+fn append(file: &File, bytes: &[u8], length: u64) -> io::Result<()> {
+    write_at(file, bytes, length)
+}

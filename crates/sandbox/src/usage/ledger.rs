@@ -1,0 +1,238 @@
+//! The running count of one volume, or of one container's root.
+//!
+//! Each change takes the ledger's lock, reserves the most that it may need, runs, and records the sizes before and after it.
+//! So the count is exact however many guests write, and a guest that is killed leaves no change half counted.
+//!
+//! An inode costs its length in whole blocks, and at least one block. So a limit on bytes also limits inodes. Holes count too:
+//! some file systems report allocated blocks only seconds after a write, and a write into a hole must not exceed the limit.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use cap_std::fs::Metadata;
+use coracle_runtime::Footprint;
+
+use super::budget::{Budget, Full, OpenInode};
+use super::lock;
+use super::walk::{WalkError, walk};
+use crate::volume::{Identity, identity, links};
+
+/// The unit in which files count.
+pub(crate) const BLOCK_BYTES: u64 = 4_096;
+/// The least pause between two walks of a claim.
+const RECOUNT_PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The pause after a walk lasts this many times as long as the walk, so that a guest at its limit cannot keep the disk busy.
+const RECOUNT_PAUSE_FACTOR: u32 = 20;
+
+/// What an inode counts as.
+pub(crate) fn cost(found: &Metadata) -> Footprint {
+    cost_of_length(found.len())
+}
+
+pub(super) fn cost_of_length(length: u64) -> Footprint {
+    Footprint { bytes: length.div_ceil(BLOCK_BYTES).max(1).saturating_mul(BLOCK_BYTES), inodes: 1 }
+}
+
+/// The count of one directory. All pods that mount the directory share it.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pub(super) budget: Budget,
+    /// The budget of the whole pod, for files that are removed with it.
+    pod: Option<Arc<Budget>>,
+    /// The directory of a claim. Containers and administrators may change it unseen, so a full claim is counted again.
+    claim: Option<PathBuf>,
+    /// Locked during a change. It holds the earliest time of the next walk.
+    turn: Mutex<Option<Instant>>,
+    open: Mutex<OpenInodes>,
+}
+
+#[derive(Debug, Default)]
+struct OpenInodes {
+    by_identity: BTreeMap<Identity, Arc<OpenInode>>,
+    /// The number of entries at which those of closed files are removed.
+    sweep_at: usize,
+}
+
+impl Ledger {
+    /// An empty ledger for files that are removed with their pod.
+    pub(super) fn ephemeral(subject: String, pod: &Arc<Budget>) -> Self {
+        Self { budget: Budget::new(subject), pod: Some(Arc::clone(pod)), ..Self::default() }
+    }
+
+    /// An empty ledger for a claim.
+    pub(super) fn claim(subject: String, directory: &Path) -> Self {
+        Self { budget: Budget::new(subject), claim: Some(directory.to_owned()), ..Self::default() }
+    }
+
+    /// Sets the count to what is in the ledger's directory, unless a walk has just done so.
+    pub(super) fn count(&self, directory: &Path) -> Result<(), WalkError> {
+        self.count_in_turn(&mut lock(&self.turn), directory)
+    }
+
+    fn count_in_turn(&self, next_walk: &mut Option<Instant>, directory: &Path) -> Result<(), WalkError> {
+        let start = Instant::now();
+        if next_walk.is_some_and(|next| start < next) {
+            return Ok(());
+        }
+        let measured = walk(directory, cost);
+        // Guests run as the node's user, so they cannot write where the walk may not read.
+        let error = measured.error.filter(|error| error.cause.kind() != io::ErrorKind::PermissionDenied);
+        // Without a first count there is nothing to fall back on, so the next caller must walk again.
+        if error.is_none() || next_walk.is_some() {
+            *next_walk = Some(Instant::now() + RECOUNT_PAUSE_MIN.max(start.elapsed() * RECOUNT_PAUSE_FACTOR));
+        }
+        if let Some(error) = error {
+            return Err(error);
+        }
+        self.replace(self.budget.named(), measured.footprint);
+        Ok(())
+    }
+
+    /// Gives everything back to the pod's budget, because the directory was removed.
+    pub(super) fn close(&self) {
+        let _turn = lock(&self.turn);
+        self.budget.set_limit(Some(0));
+        self.replace(self.budget.named(), Footprint::default());
+    }
+
+    fn try_add(&self, amount: Footprint) -> Result<(), Full> {
+        self.budget.try_add(amount)?;
+        let added = self.pod.as_ref().map_or(Ok(()), |pod| pod.try_add(amount));
+        if added.is_err() {
+            self.budget.replace(amount, Footprint::default());
+        }
+        added
+    }
+
+    fn replace(&self, before: Footprint, after: Footprint) {
+        // The files of an image were never counted, so removing one may free less than its size. The pod gets back only that much.
+        let named = self.budget.named();
+        self.budget.replace(before, after);
+        if let Some(pod) = &self.pod {
+            pod.replace(named, self.budget.named());
+        }
+    }
+
+    /// Counts a file without a name, at this size, until its last descriptor closes.
+    fn hold(&self, inode: &Arc<OpenInode>, size: Footprint) {
+        if inode.set_unlinked(size) {
+            self.budget.hold(inode);
+            if let Some(pod) = &self.pod {
+                pod.hold(inode);
+            }
+        }
+    }
+}
+
+/// One pod's way to change a counted directory. The default has no limit, and nobody reads its count.
+#[derive(Clone, Debug, Default)]
+pub struct Meter {
+    pub(super) ledger: Arc<Ledger>,
+    /// What was added through this meter and its clones, less what was removed.
+    added: Arc<Mutex<Footprint>>,
+}
+
+impl Meter {
+    pub(super) fn new(ledger: Arc<Ledger>) -> Self {
+        Self { ledger, added: Arc::default() }
+    }
+
+    pub(super) fn added(&self) -> Footprint {
+        *lock(&self.added)
+    }
+
+    /// Whether both count the same directory.
+    pub(crate) fn shares_ledger(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.ledger, &other.ledger)
+    }
+
+    /// Waits for the other changes of the directory, and begins one.
+    pub(crate) fn begin(&self) -> Change<'_> {
+        Change { meter: self, next_walk: lock(&self.ledger.turn), reserved: Footprint::default() }
+    }
+
+    /// Takes note of a new descriptor of a file. It does not wait for other changes.
+    pub(super) fn opened(&self, descriptor: &Arc<File>) -> io::Result<Arc<OpenInode>> {
+        // A change that unlinks the file takes this lock afterwards. So either it finds the descriptor, or this call finds no link.
+        let mut open = lock(&self.ledger.open);
+        let found = Metadata::from_file(descriptor)?;
+        if let Some(inode) = open.by_identity.get(&identity(&found))
+            && inode.join(descriptor)
+        {
+            return Ok(Arc::clone(inode));
+        }
+        if open.by_identity.len() >= open.sweep_at {
+            open.by_identity.retain(|_, inode| inode.is_open());
+            open.sweep_at = 2 * open.by_identity.len() + 1;
+        }
+        let inode = Arc::new(OpenInode::new(descriptor));
+        open.by_identity.insert(identity(&found), Arc::clone(&inode));
+        if links(&found) == 0 {
+            self.ledger.hold(&inode, cost(&found));
+        }
+        Ok(inode)
+    }
+}
+
+/// A change in progress. Dropping it returns its reservation.
+pub(crate) struct Change<'a> {
+    meter: &'a Meter,
+    next_walk: MutexGuard<'a, Option<Instant>>,
+    reserved: Footprint,
+}
+
+impl Change<'_> {
+    /// Reserves bytes, once for each change. Even zero bytes fail while the usage is above a limit.
+    pub(crate) fn reserve(&mut self, bytes: u64) -> io::Result<()> {
+        let ledger = &self.meter.ledger;
+        let amount = Footprint { bytes, inodes: 0 };
+        let mut reserved = ledger.try_add(amount);
+        if let (Err(_), Some(directory)) = (&reserved, &ledger.claim) {
+            ledger.count_in_turn(&mut self.next_walk, directory).map_err(io::Error::other)?;
+            reserved = ledger.try_add(amount);
+        }
+        reserved.map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
+        self.reserved = amount;
+        Ok(())
+    }
+
+    /// Records the cost of some inodes before and after the change.
+    pub(crate) fn record(&self, before: Footprint, after: Footprint) {
+        self.meter.ledger.replace(before, after);
+        let mut added = lock(&self.meter.added);
+        *added = added.plus(after).minus(before);
+    }
+
+    /// Records that an inode has lost a name. `found` is from before the change.
+    pub(crate) fn record_unlink(&self, found: &Metadata) {
+        if !found.is_dir() && links(found) > 1 {
+            return;
+        }
+        let ledger = &self.meter.ledger;
+        if let Some(inode) = lock(&ledger.open).by_identity.get(&identity(found))
+            && inode.is_open()
+        {
+            ledger.hold(inode, cost(found));
+        }
+        self.record(cost(found), Footprint::default());
+    }
+
+    /// Records the new length of an open file.
+    pub(super) fn record_resize(&self, inode: &Arc<OpenInode>, before: &Metadata, after: &Metadata) {
+        if links(after) == 0 {
+            self.meter.ledger.hold(inode, cost(after));
+        } else {
+            self.record(cost(before), cost(after));
+        }
+    }
+}
+
+impl Drop for Change<'_> {
+    fn drop(&mut self) {
+        self.meter.ledger.replace(self.reserved, Footprint::default());
+    }
+}

@@ -1,0 +1,190 @@
+//! The calls that add or remove a name in a directory. Each is counted by the meter of its mount.
+//!
+//! They fail with `EPERM` in a read-only mount, with [`io::ErrorKind::StorageFull`] at a limit, and otherwise as the system does.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+#[cfg(windows)]
+use cap_fs_ext::DirExt as _;
+use cap_std::fs::OpenOptions;
+use coracle_os::errno::{EISDIR, ELOOP, EPERM};
+use coracle_runtime::Footprint;
+
+use super::mounts::{Location, errno, expect, identity};
+use crate::usage::{BLOCK_BYTES, FileMeter, Meter, cost};
+
+/// How often opening a file begins again because another guest has removed or replaced it at that moment.
+pub const OPEN_ATTEMPTS_MAX: usize = 8;
+
+/// Whether opening a file may create it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Creation {
+    /// The file must exist.
+    Never,
+    /// `O_CREAT`.
+    IfMissing,
+    /// `O_CREAT | O_EXCL`: the name must be free.
+    Always,
+}
+
+/// How a file is opened for writing.
+#[derive(Clone, Copy, Debug)]
+pub struct Opening {
+    /// Whether the call may create the file.
+    pub creation: Creation,
+    /// Whether an existing file loses its contents.
+    pub truncates: bool,
+    /// Whether the descriptor may read too.
+    pub reads: bool,
+}
+
+impl Location {
+    /// Makes a directory.
+    pub fn create_dir(&self) -> io::Result<()> {
+        self.create(|| self.dir.create_dir(&self.name))
+    }
+
+    /// Makes a symbolic link. It refuses an absolute target.
+    pub fn symlink(&self, target: &Path) -> io::Result<()> {
+        self.create(|| self.dir.symlink(target, &self.name))
+    }
+
+    /// Opens a file for writing, and no symbolic link that has its name.
+    pub fn open_for_writing(&self, opening: Opening) -> io::Result<File> {
+        let mut options = OpenOptions::new();
+        options.read(opening.reads).write(true);
+        for _ in 0..OPEN_ATTEMPTS_MAX {
+            if opening.creation != Creation::Never {
+                match self.create(|| self.dir.open_with(&self.name, options.clone().create_new(true))) {
+                    Err(error)
+                        if error.kind() == io::ErrorKind::AlreadyExists && opening.creation == Creation::IfMissing => {}
+                    created => return created.map(cap_std::fs::File::into_std),
+                }
+            }
+            match self.open_existing(&options, opening.truncates) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                opened => return opened,
+            }
+        }
+        Err(io::ErrorKind::NotFound.into())
+    }
+
+    fn open_existing(&self, options: &OpenOptions, truncates: bool) -> io::Result<File> {
+        let meter = self.meter_for_writing()?;
+        let found = self.metadata()?;
+        if found.is_symlink() || found.is_dir() {
+            return Err(errno(if found.is_dir() { EISDIR } else { ELOOP }));
+        }
+        let file = self.dir.open_with(&self.name, options)?;
+        expect(identity(&found), &file.metadata()?)?;
+        let file = file.into_std();
+        if truncates && found.is_file() {
+            let own = Arc::new(file.try_clone()?);
+            FileMeter::new(Some(&meter), &own)?.set_len(&own, 0)?;
+        }
+        Ok(file)
+    }
+
+    /// Gives this file the further name `to`. It fails with [`io::ErrorKind::CrossesDevices`] if that is in another volume.
+    pub fn hard_link(&self, to: &Self) -> io::Result<()> {
+        let meter = self.meter_shared_with(to)?;
+        let mut change = meter.begin();
+        to.check_vacant()?;
+        // The directory may need another block for the name.
+        change.reserve(BLOCK_BYTES)?;
+        let before = to.cost_of_directory()?;
+        self.dir.hard_link(&self.name, &to.dir, &to.name)?;
+        change.record(before, to.cost_of_directory()?);
+        Ok(())
+    }
+
+    /// Moves this name to `to`. It fails with [`io::ErrorKind::CrossesDevices`] if that is in another volume.
+    pub fn rename(&self, to: &Self) -> io::Result<()> {
+        let meter = self.meter_shared_with(to)?;
+        let mut change = meter.begin();
+        let moved = identity(&self.metadata()?);
+        let replaced = to.metadata().ok();
+        if replaced.is_none() {
+            // A full volume allows the move, until new names have grown its directories beyond the limit.
+            change.reserve(0)?;
+        }
+        let is_same_directory = identity(&self.dir.dir_metadata()?) == identity(&to.dir.dir_metadata()?);
+        let cost_of_directories = || -> io::Result<Footprint> {
+            let other = if is_same_directory { Footprint::default() } else { to.cost_of_directory()? };
+            Ok(self.cost_of_directory()?.plus(other))
+        };
+        let before = cost_of_directories()?;
+        self.dir.rename(&self.name, &to.dir, &to.name)?;
+        // Between two names of one file, a rename does nothing.
+        if let Some(replaced) = replaced.filter(|replaced| identity(replaced) != moved) {
+            change.record_unlink(&replaced);
+        }
+        change.record(before, cost_of_directories()?);
+        Ok(())
+    }
+
+    /// Removes a file or a symbolic link.
+    pub fn remove_file(&self) -> io::Result<()> {
+        #[cfg(windows)]
+        let remove = || self.dir.remove_file_or_symlink(&self.name);
+        #[cfg(not(windows))]
+        let remove = || self.dir.remove_file(&self.name);
+        self.remove(remove)
+    }
+
+    /// Removes an empty directory.
+    pub fn remove_dir(&self) -> io::Result<()> {
+        self.remove(|| self.dir.remove_dir(&self.name))
+    }
+
+    /// Runs `work`, which makes an inode under this name.
+    fn create<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let meter = self.meter_for_writing()?;
+        let mut change = meter.begin();
+        self.check_vacant()?;
+        // One block is for the inode, and the directory may need another for the name.
+        change.reserve(2 * BLOCK_BYTES)?;
+        let before = self.cost_of_directory()?;
+        let created = work()?;
+        // Only a writer that is not counted can have removed it again.
+        let inode = self.metadata().map(|found| cost(&found)).unwrap_or_default();
+        change.record(before, self.cost_of_directory()?.plus(inode));
+        Ok(created)
+    }
+
+    /// Runs `work`, which removes this name.
+    fn remove(&self, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let meter = self.meter_for_writing()?;
+        let change = meter.begin();
+        let found = self.metadata()?;
+        let before = self.cost_of_directory()?;
+        work()?;
+        change.record_unlink(&found);
+        change.record(before, self.cost_of_directory()?);
+        Ok(())
+    }
+
+    /// Programs that make a directory unless it exists expect this error on a full disk too.
+    fn check_vacant(&self) -> io::Result<()> {
+        if self.metadata().is_ok() { Err(io::ErrorKind::AlreadyExists.into()) } else { Ok(()) }
+    }
+
+    fn cost_of_directory(&self) -> io::Result<Footprint> {
+        Ok(cost(&self.dir.dir_metadata()?))
+    }
+
+    fn meter_for_writing(&self) -> io::Result<Meter> {
+        if self.read_only { Err(errno(EPERM)) } else { Ok(self.meter.clone().unwrap_or_default()) }
+    }
+
+    /// As between the mounts of a container on Linux, no inode moves from one count to another.
+    fn meter_shared_with(&self, other: &Self) -> io::Result<Meter> {
+        let own = self.meter_for_writing()?;
+        let others = other.meter_for_writing()?;
+        let are_uncounted = self.meter.is_none() && other.meter.is_none();
+        if are_uncounted || own.shares_ledger(&others) { Ok(own) } else { Err(io::ErrorKind::CrossesDevices.into()) }
+    }
+}
