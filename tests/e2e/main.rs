@@ -46,6 +46,7 @@ mod members;
 mod mixed_pods;
 mod name_service;
 mod network;
+mod outbound;
 mod pod_features;
 mod pods;
 mod pressure;
@@ -111,6 +112,7 @@ fn main() -> ExitCode {
         mixed_pods::TESTS,
         name_service::TESTS,
         network::TESTS,
+        outbound::TESTS,
         pod_features::TESTS,
         pods::TESTS,
         pressure::TESTS,

@@ -1,5 +1,6 @@
 //! Images from a registry that breaks off, lies, or has another kind of image.
 
+mod hostile;
 mod server;
 
 use std::sync::Arc;
@@ -24,8 +25,12 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
+        Self::with(Registries::default())
+    }
+
+    fn with(registries: Registries) -> Self {
         let unfinished = tempfile::tempdir().unwrap();
-        let fetcher = Fetcher::new(Registries::default(), unfinished.path().to_owned());
+        let fetcher = Fetcher::new(registries, unfinished.path().to_owned());
         Self { store: Arc::new(ImageStore::open(None, None).unwrap()), fetcher, _unfinished: unfinished }
     }
 

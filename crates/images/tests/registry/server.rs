@@ -29,7 +29,11 @@ pub(crate) struct Registry {
     breaks: Arc<AtomicUsize>,
     requests: Arc<Mutex<Vec<String>>>,
     door: Door,
+    scripts: Scripts,
 }
+
+/// Whole responses, by the beginning of the paths that get them.
+type Scripts = Arc<Mutex<BTreeMap<String, String>>>;
 
 /// The part of the paths that are closed, and their credential.
 type Door = Arc<Mutex<Option<(&'static str, Key)>>>;
@@ -59,7 +63,9 @@ impl Registry {
         let host = listener.local_addr().unwrap().to_string();
         let (contents, breaks, requests, door) =
             <(Contents, Arc<AtomicUsize>, Arc<Mutex<Vec<String>>>, Door)>::default();
+        let scripts = Scripts::default();
         let registry = Self {
+            scripts: Arc::clone(&scripts),
             host: host.clone(),
             contents: Arc::clone(&contents),
             breaks: Arc::clone(&breaks),
@@ -69,9 +75,16 @@ impl Registry {
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let request = read(&mut stream);
+                requests.lock().unwrap().push(request.clone());
+                let path = request.split(' ').nth(1).unwrap_or_default();
+                if let Some((_, response)) = scripts.lock().unwrap().iter().find(|(begin, _)| path.starts_with(*begin))
+                {
+                    let _ = stream.write_all(response.as_bytes());
+                    continue;
+                }
                 let door = *door.lock().unwrap();
                 if door.is_none_or(|(part, key)| is_let_in(&mut stream, &host, &request, part, key)) {
-                    answer(stream, &request, &contents, &breaks, &requests);
+                    answer(stream, &request, &contents, &breaks);
                 }
             }
         });
@@ -118,9 +131,20 @@ impl Registry {
         named
     }
 
+    /// Answers the paths that begin so with this status line, which headers may follow, and this body.
+    pub(crate) fn script(&self, begin: &str, head: &str, body: &str) {
+        let response = format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        self.scripts.lock().unwrap().insert(begin.to_owned(), response);
+    }
+
+    /// The requests so far, with their headers.
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
+    }
+
     /// The number of requests for blobs so far.
     pub(crate) fn blobs_asked(&self) -> usize {
-        self.requests.lock().unwrap().iter().filter(|path| path.contains("/blobs/")).count()
+        self.requests.lock().unwrap().iter().filter(|request| request.contains("/blobs/")).count()
     }
 }
 
@@ -160,9 +184,8 @@ fn is_let_in(stream: &mut TcpStream, host: &str, request: &str, part: &str, key:
     false
 }
 
-fn answer(mut stream: TcpStream, head: &str, contents: &Contents, breaks: &AtomicUsize, requests: &Mutex<Vec<String>>) {
-    let path = head.split(' ').nth(1).unwrap_or_default().to_owned();
-    requests.lock().unwrap().push(path.clone());
+fn answer(mut stream: TcpStream, head: &str, contents: &Contents, breaks: &AtomicUsize) {
+    let path = head.split([' ', '?']).nth(1).unwrap_or_default().to_owned();
     let from = head.lines().find_map(|line| {
         let range = line.to_ascii_lowercase();
         range.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse::<usize>().ok()

@@ -212,3 +212,16 @@ async fn connections_to_a_stopped_deployment_are_held_in_bounded_number_and_time
     assert_eq!(refusals, [(60, "no pod became ready within 60s".into())]);
     assert_eq!(refusal(81).await.0, 0, "a port that the Service lacks is refused at once");
 }
+
+#[tokio::test]
+async fn an_endpoint_slice_does_not_lead_the_node_to_a_metadata_service() {
+    let metadata = json!({"name": "web", "namespace": "shop", "labels": {"kubernetes.io/service-name": "web"}});
+    let view = view_of(&[
+        json!({"kind": "Service", "metadata": metadata, "spec": {"clusterIP": "10.43.0.9", "ports": [{"name": "http", "port": 80}]}}),
+        json!({"kind": "EndpointSlice", "metadata": metadata, "addressType": "IPv4",
+            "ports": [{"name": "http", "port": 80}], "endpoints": [{"addresses": ["100.100.100.200"]}]}),
+    ]);
+    let to = ServicePort::for_api_server(ObjectKey::new(SERVICES, "shop", "web"), 80);
+    let refused = dial_service(&plane(view, World::default(), None), to).await.err().unwrap();
+    assert!(refused.0.contains("no pod may connect"), "{refused}");
+}

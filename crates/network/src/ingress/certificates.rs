@@ -121,4 +121,109 @@ mod tests {
         assert_eq!(certificates.follow(&view, &routes), [], "it is told once");
         assert!(certificates.of("www.shop.example").is_some());
     }
+
+    /// A certificate of X.509 version 1 about a public key, in PEM. `openssl x509 -req` made such ones before 3.2.
+    fn version_1(public_key: &[u8]) -> String {
+        let signer = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let model = rcgen::CertificateParams::new(["shop.example".to_owned()]).unwrap().self_signed(&signer).unwrap();
+        let fields = |der: &[u8]| {
+            let mut fields = Vec::new();
+            let mut push = |field: Vec<u8>| fields.push(field);
+            yasna::parse_der(der, |reader| reader.read_sequence_of(|field| field.read_der().map(&mut push))).unwrap();
+            fields
+        };
+        let sequence = |fields: &[Vec<u8>]| {
+            yasna::construct_der(|writer| {
+                writer.write_sequence(|sequence| fields.iter().for_each(|field| sequence.next().write_der(field)));
+            })
+        };
+        let mut outer = fields(model.der());
+        // The serial number, the algorithm, the issuer, the validity and the subject stay. The version and the extensions go.
+        let mut signed = fields(&outer[0])[1..6].to_vec();
+        signed.push(public_key.to_vec());
+        outer[0] = sequence(&signed);
+        let text = base64::engine::general_purpose::STANDARD.encode(sequence(&outer));
+        format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
+    }
+
+    /// The certificates of an Ingress for `shop.example` with this Secret, and the complaints about it.
+    fn following(certificate: &str, key: &str) -> (Certificates, String) {
+        let data = json!({"tls.crt": encoded(certificate), "tls.key": encoded(key)});
+        let view =
+            view_of(&[json!({"kind": "Secret", "metadata": {"name": "tls", "namespace": "shop"}, "data": data})]);
+        let mut routes = Routes::default();
+        routes.secrets.insert("shop.example".into(), ObjectKey::new(coracle_api::resources::SECRETS, "shop", "tls"));
+        let made = rcgen::generate_simple_self_signed(["default.example".to_owned()]).unwrap();
+        let private = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+        let default = CertifiedKey::from_der(vec![made.cert.der().clone()], private, &provider()).unwrap();
+        let certificates = Certificates::new(IngressTls { provider: provider(), default });
+        let complaints = certificates.follow(&view, &routes).into_iter().map(|(_, why)| why).collect();
+        (certificates, complaints)
+    }
+
+    #[tokio::test]
+    async fn a_certificate_of_version_1_is_served_with_its_own_key_and_passes_a_probe() {
+        use rcgen::PublicKeyData as _;
+
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let certificate = version_1(&key.subject_public_key_info());
+        let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+            let (certificates, complaints) = following(&certificate, &key.serialize_pem());
+            assert_eq!(complaints, "");
+            let expected = certificates.of("shop.example").unwrap();
+            let server = rustls::ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[version]);
+            let server = server.unwrap().with_no_client_auth().with_cert_resolver(Arc::new(certificates));
+            let (near, far) = crate::testing::duplex(1 << 16);
+            let far = tokio_util::compat::FuturesAsyncReadCompatExt::compat(far);
+            let accepting = tokio_rustls::TlsAcceptor::from(Arc::new(server)).accept(far);
+            let connecting = coracle_probe::secure(near, "shop.example".try_into().unwrap());
+            let (client, _server) = tokio::join!(connecting, accepting);
+            assert_eq!(client.unwrap().get_ref().1.peer_certificates().unwrap(), expected.cert);
+        }
+        let (_, complaints) = following(&certificate, &other.serialize_pem());
+        assert!(complaints.contains("does not belong to the first certificate"), "{complaints}");
+    }
+
+    #[test]
+    fn a_key_that_the_library_cannot_use_is_named_with_the_fix() {
+        let public_key = |algorithm: &[u64], curve: Option<&[u64]>, bits: &[u8]| {
+            let oid = yasna::models::ObjectIdentifier::from_slice;
+            yasna::construct_der(|writer| {
+                writer.write_sequence(|info| {
+                    info.next().write_sequence(|id| {
+                        id.next().write_oid(&oid(algorithm));
+                        if let Some(curve) = curve {
+                            id.next().write_oid(&oid(curve));
+                        }
+                    });
+                    info.next().write_bitvec_bytes(bits, bits.len() * 8);
+                });
+            })
+        };
+        let rsa = |bits: usize| {
+            let numbers = yasna::construct_der(|writer| {
+                writer.write_sequence(|key| {
+                    key.next().write_bigint_bytes(&vec![0xff; bits / 8], true);
+                    key.next().write_u32(65_537);
+                });
+            });
+            public_key(&[1, 2, 840, 113_549, 1, 1, 1], None, &numbers)
+        };
+        let pem = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
+        for (public_key, label, expected) in [
+            (
+                public_key(&[1, 2, 840, 10045, 2, 1], Some(&[1, 3, 132, 0, 35]), &[4; 133]),
+                "PRIVATE KEY",
+                "ECDSA on P-521",
+            ),
+            (rsa(1024), "PRIVATE KEY", "RSA with 1024 bits"),
+            (rsa(8192), "PRIVATE KEY", "RSA with 8192 bits"),
+            (rsa(2048), "PRIVATE KEY", "damaged"),
+            (rsa(2048), "ENCRYPTED PRIVATE KEY", "is encrypted"),
+        ] {
+            let (_, complaints) = following(&version_1(&public_key), &pem(label));
+            assert!(complaints.contains(expected) && complaints.contains("openssl "), "{expected}: {complaints}");
+        }
+    }
 }
