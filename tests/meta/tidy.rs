@@ -191,6 +191,7 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
         "crates/images/clippy.toml",
         "crates/network/clippy.toml",
         "crates/os/clippy.toml",
+        "crates/outbound/clippy.toml",
         "crates/probe/clippy.toml",
         "crates/protobuf-build/clippy.toml",
         "crates/runtime-docker/clippy.toml",

@@ -44,7 +44,7 @@ pub(crate) struct Extensions {
 impl Extensions {
     pub(crate) fn new(limits: &Limits, scripts: BTreeMap<String, WebhookScript>, keyring: Arc<Keyring>) -> Self {
         Self {
-            client: Client::new(tls::provider()),
+            client: Client::default(),
             waiting: PriorityLevels::new(&Limits {
                 requests: limits.requests.saturating_mul(WAITING_FACTOR),
                 requests_per_client: limits.requests_per_client.saturating_mul(WAITING_FACTOR),

@@ -4,15 +4,15 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle_node::Keyring;
+use coracle_outbound::{Authorities, Pem};
 use coracle_runtime::{Login, canonical_image_name};
 use docker_credential::{CredentialRetrievalError, DockerCredential};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 
 use crate::{Error, ErrorKind};
@@ -88,7 +88,7 @@ impl Registries {
     ///
     /// # Errors
     ///
-    /// When the file is unreadable, or has an unknown key or an unsupported setting: client certificates, endpoints with a path.
+    /// When the file is unreadable, or has an unknown key or a malformed value, or names a certificate that cannot be used.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let invalid =
             |why: String| Error::new(ErrorKind::Invalid, format!("the registries file {}: {why}", path.display()));
@@ -102,10 +102,16 @@ impl Registries {
         let File { mirrors, configs } = file.unwrap_or_default();
         let mut registries = coracle_images::Registries::default();
         for (name, mirror) in mirrors {
-            registries.mirrors.insert(name, mirror.unwrap_or_default().checked()?);
+            let mirror = mirror.unwrap_or_default().checked().map_err(|why| format!("mirrors.{name:?}: {why}"))?;
+            registries.mirrors.insert(name, mirror);
         }
         for (name, config) in configs {
             let settings = config.unwrap_or_default().checked().map_err(|why| format!("configs.{name:?}: {why}"))?;
+            if name == "*" && settings.login.is_some() {
+                tracing::warn!(
+                    "the login of configs.\"*\" goes only to the mirrors' endpoints: a pod may name any other registry"
+                );
+            }
             registries.hosts.insert(host_of(&name).to_owned(), settings);
         }
         Ok(Self(registries))
@@ -114,27 +120,15 @@ impl Registries {
 
 impl Mirror {
     fn checked(self) -> Result<coracle_images::Mirror, String> {
-        let endpoints = self.endpoint.iter().map(|text| endpoint(text)).collect::<Result<_, _>>()?;
+        let endpoints = self.endpoint.iter().map(|text| text.parse::<coracle_images::Endpoint>());
+        let endpoints =
+            endpoints.collect::<Result<Vec<_>, coracle_images::EndpointError>>().map_err(|error| error.to_string())?;
         let rewrite = self.rewrite.into_iter().map(|(pattern, with)| {
             let pattern = regex::Regex::new(&pattern).map_err(|error| format!("rewrite: {error}"))?;
             Ok((pattern, with))
         });
         Ok(coracle_images::Mirror { endpoints, rewrite: rewrite.collect::<Result<_, String>>()? })
     }
-}
-
-/// `scheme://host[:port]`, with nothing behind it but the version of the API.
-fn endpoint(text: &str) -> Result<coracle_images::Endpoint, String> {
-    let (http, rest) = match (text.strip_prefix("http://"), text.strip_prefix("https://")) {
-        (Some(rest), _) => (true, rest),
-        (_, Some(rest)) => (false, rest),
-        _ => return Err(format!("the endpoint {text:?} does not begin with http:// or https://")),
-    };
-    let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-    if !matches!(path.trim_end_matches('/'), "" | "v2") || host.is_empty() {
-        return Err(format!("the endpoint {text:?} has a path: only hosts are supported"));
-    }
-    Ok(coracle_images::Endpoint { http, host: host.to_owned() })
 }
 
 fn host_of(name: &str) -> &str {
@@ -149,18 +143,22 @@ impl Config {
             settings.login = Some(auth.login()?);
         }
         let Some(tls) = self.tls else { return Ok(settings) };
-        if tls.cert_file.is_some() || tls.key_file.is_some() {
-            return Err("client certificates (cert_file, key_file) are not supported".into());
-        }
         settings.skip_verify = tls.insecure_skip_verify;
-        if let Some(path) = tls.ca_file {
-            let failed = |why: String| format!("ca_file {}: {why}", path.display());
-            let text = std::fs::read(&path).map_err(|error| failed(error.to_string()))?;
-            let authorities = CertificateDer::pem_slice_iter(&text).map(|found| found.map(|found| found.to_vec()));
-            settings.authorities = authorities.collect::<Result<_, _>>().map_err(|error| failed(error.to_string()))?;
-            if settings.authorities.is_empty() {
-                return Err(failed("there is no certificate in it".into()));
+        let read =
+            |key: &str, path: &Path| std::fs::read(path).map_err(|error| format!("{key} {}: {error}", path.display()));
+        if let Some(path) = &tls.ca_file {
+            let authorities = Authorities::of_pem(&read("ca_file", path)?);
+            settings.authorities = Some(authorities.map_err(|error| format!("ca_file {}: {error}", path.display()))?);
+        }
+        match (&tls.cert_file, &tls.key_file) {
+            (Some(certificates), Some(key)) => {
+                let certificates = Pem { name: "cert_file", text: &read("cert_file", certificates)? };
+                let key = Pem { name: "key_file", text: &read("key_file", key)? };
+                let identity = coracle_outbound::certified_key(certificates, key).map_err(|error| error.to_string())?;
+                settings.identity = Some(Arc::new(identity));
             }
+            (None, None) => {}
+            _ => return Err("a client certificate needs both cert_file and key_file".into()),
         }
         Ok(settings)
     }
@@ -283,8 +281,8 @@ configs:
 ";
         let Registries(found) = Registries::parse(text.as_bytes()).unwrap();
         let hub = &found.mirrors["docker.io"];
-        let first = coracle_images::Endpoint { http: false, host: "mirror.example.com:5000".into() };
-        assert_eq!(hub.endpoints, [first, coracle_images::Endpoint { http: true, host: "second".into() }]);
+        let endpoint = |http, host: &str| coracle_images::Endpoint { http, host: host.into(), path: "/v2".into() };
+        assert_eq!(hub.endpoints, [endpoint(false, "mirror.example.com:5000"), endpoint(true, "second")]);
         assert_eq!(hub.rewrite[0].1, "hub/$1");
         let settings = &found.hosts["mirror.example.com:5000"];
         assert!(settings.skip_verify);
@@ -297,10 +295,9 @@ configs:
     #[test]
     fn what_is_not_honoured_is_refused() {
         assert!(refusal("mirror: {}").contains("unknown field `mirror`"));
-        assert!(refusal("mirrors: {a: {endpoint: [a]}}").contains("http://"));
-        assert!(refusal("mirrors: {a: {endpoint: [\"https://a/b\"]}}").contains("path"));
+        assert!(refusal("mirrors: {a: {endpoint: [\"ftp://a\"]}}").contains("http://"));
         assert!(refusal("mirrors: {a: {rewrite: {\"(\": b}}}").contains("rewrite"));
-        assert!(refusal("configs: {a: {tls: {cert_file: c}}}").contains("client certificates"));
+        assert!(refusal("configs: {a: {tls: {cert_file: c}}}").contains("both cert_file and key_file"));
         assert!(refusal("configs: {a: {tls: {ca_file: /nobody/has/this}}}").contains("ca_file"));
     }
 }

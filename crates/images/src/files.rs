@@ -8,13 +8,12 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Component, Path, PathBuf};
 
-use oci_client::manifest::OciDescriptor;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::digest::{digest, digest_of_tree};
-use crate::registry::Described;
 use crate::registry::unpack::BYTES_MAX;
+use crate::registry::{Described, OciDescriptor};
 
 /// The most symbolic links in one path: Linux's bound.
 const LINKS_MAX: usize = 40;

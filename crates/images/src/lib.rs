@@ -19,6 +19,7 @@ pub use error::Error;
 pub use files::{Description, IMAGE_SIZE_MAX, ImageConfig, ImageFiles, Unpacked, content_name};
 pub use inspect::{ImageDetails, Inspection, inspect};
 pub use registry::{
-    Contents, Endpoint, Fetched, Fetcher, HostSettings, Mirror, PushError, Registries, is_wasm_archive, push,
+    Contents, Endpoint, EndpointError, Fetched, Fetcher, HostSettings, Mirror, PushError, Registries, is_wasm_archive,
+    push,
 };
 pub use store::{BuiltinImages, Image, ImageStore, check, compiled_size};

@@ -4,9 +4,11 @@
 
 mod archive;
 mod artifact;
+mod endpoint;
 mod error;
 mod fetch;
 mod layer;
+mod manifest;
 mod push;
 mod token;
 pub(crate) mod unpack;
@@ -14,127 +16,137 @@ mod visitor;
 mod zstd;
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::Once;
-use std::time::Duration;
+use std::sync::Arc;
 
-use coracle_runtime::Login;
-use oci_client::client::{Certificate, CertificateEncoding, ClientConfig, ClientProtocol};
-use oci_client::secrets::RegistryAuth;
-use oci_client::{Client, Reference};
+use coracle_outbound::{Alpn, Authorities, CertifiedKey, Reach, TlsClient, Trust};
+use coracle_runtime::{Login, repository_of};
 use regex::Regex;
 
 pub(crate) use archive::Archive;
 pub use archive::is_wasm_archive;
 pub(crate) use artifact::Described;
+pub use endpoint::{Endpoint, EndpointError};
 pub use fetch::{Contents, Fetched, Fetcher};
+pub(crate) use manifest::OciDescriptor;
 pub use push::{PushError, push};
 
-/// How long a connection may take to open.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long nothing may come before a transfer counts as broken (the kubelet's deadline for the progress of a pull).
-const PROGRESS_DEADLINE: Duration = Duration::from_mins(1);
-/// The user agent for registries.
-const USER_AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 /// The settings of every registry that has none of its own.
 const ANY: &str = "*";
 
 /// The registries with mirrors or special settings. `localhost` and loopback addresses are spoken to by HTTP, as
-/// Docker does, unless something is said of them here.
+/// Docker does, unless an endpoint of the same name says otherwise.
 #[derive(Clone, Debug, Default)]
 pub struct Registries {
     /// Where to ask instead, in this order, before the registry itself; by registry, `*` for the others.
     pub mirrors: BTreeMap<String, Mirror>,
-    /// How to speak to a host, by its name and port as an endpoint has it.
+    /// How to speak to a host, by its name and port as an endpoint has it; `*` for the others.
     pub hosts: BTreeMap<String, HostSettings>,
 }
 
 /// Where a registry's images are.
 #[derive(Clone, Debug, Default)]
 pub struct Mirror {
-    /// `http://` or `https://`, host and port.
+    /// The servers, in the order in which they are tried.
     pub endpoints: Vec<Endpoint>,
     /// Rewrites of the repository's name. The first pattern that matches any part applies.
     pub rewrite: Vec<(Regex, String)>,
 }
 
-/// A server that a pull tries.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoint {
-    /// Whether by plain HTTP.
-    pub http: bool,
-    /// Host and port.
-    pub host: String,
-}
-
 /// The connection settings of a registry's host.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct HostSettings {
     /// The login to use if the pod has none.
     pub login: Option<Login>,
-    /// Authorities to trust beside the machine's, DER.
-    pub authorities: Vec<Vec<u8>>,
+    /// CAs to trust beside the machine's.
+    pub authorities: Option<Arc<Authorities>>,
+    /// The client certificate.
+    pub identity: Option<Arc<CertifiedKey>>,
     /// Whether any certificate will do.
     pub skip_verify: bool,
 }
 
-impl fmt::Debug for HostSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HostSettings")
-            .field("login", &self.login)
-            .field("authorities", &self.authorities.len())
-            .field("skip_verify", &self.skip_verify)
-            .finish()
+/// The parts of an image's canonical name.
+#[derive(Clone, Debug)]
+struct Reference {
+    registry: String,
+    repository: String,
+    /// The digest, or else the tag. Only a digest has a colon.
+    version: String,
+}
+
+impl Reference {
+    /// Splits a result of [`coracle_runtime::canonical_image_name`], which always has a registry and a version.
+    fn of(canonical: &str) -> Self {
+        let (registry, repository) = repository_of(canonical).split_once('/').unwrap_or_default();
+        let (_, version) = canonical.split_once('@').or_else(|| canonical.rsplit_once(':')).unwrap_or_default();
+        Self { registry: registry.to_owned(), repository: repository.to_owned(), version: version.to_owned() }
     }
 }
 
+/// Whether the version of an image is a digest, and no tag.
+fn is_digest(version: &str) -> bool {
+    version.contains(':')
+}
+
 /// A place to ask for one image.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Source {
     endpoint: Endpoint,
+    /// The repository has the name that it has at this place.
     reference: Reference,
 }
 
 impl Registries {
     /// The places to ask for an image, in order.
     fn sources(&self, image: &Reference) -> Vec<Source> {
-        let registry = image.registry();
-        let mirror = self.mirrors.get(registry).or_else(|| self.mirrors.get(ANY));
         let mut sources: Vec<Source> = Vec::new();
-        for endpoint in mirror.iter().flat_map(|mirror| &mirror.endpoints) {
-            let repository = mirror.map_or_else(|| image.repository().to_owned(), |m| m.rewritten(image.repository()));
-            sources.push(Source { endpoint: endpoint.clone(), reference: at(endpoint, &repository, image) });
+        if let Some(mirror) = self.mirrors.get(&image.registry).or_else(|| self.mirrors.get(ANY)) {
+            let reference = Reference { repository: mirror.rewritten(&image.repository), ..image.clone() };
+            let source = |endpoint: &Endpoint| Source { endpoint: endpoint.clone(), reference: reference.clone() };
+            sources.extend(mirror.endpoints.iter().map(source));
         }
-        let own = Endpoint { http: is_loopback(registry), host: registry.to_owned() };
-        if sources.iter().all(|source| source.endpoint.host != own.host) {
-            sources.push(Source { endpoint: own, reference: image.clone() });
+        if !sources.iter().any(|source| source.endpoint.is_registry(&image.registry)) {
+            sources.push(Source { endpoint: Endpoint::of_registry(&image.registry), reference: image.clone() });
         }
         sources
     }
 
-    /// A client for one place, as one user.
-    fn client(&self, endpoint: &Endpoint) -> Result<Client, String> {
-        let settings = self.hosts.get(&endpoint.host).cloned().unwrap_or_default();
-        let certificate = |data| Certificate { encoding: CertificateEncoding::Der, data };
-        provide_tls();
-        Client::try_from(ClientConfig {
-            protocol: if endpoint.http { ClientProtocol::Http } else { ClientProtocol::Https },
-            accept_invalid_certificates: settings.skip_verify,
-            extra_root_certificates: settings.authorities.into_iter().map(certificate).collect(),
-            connect_timeout: Some(CONNECT_TIMEOUT),
-            read_timeout: Some(PROGRESS_DEADLINE),
-            user_agent: USER_AGENT,
-            platform_resolver: None,
-            ..ClientConfig::default()
-        })
-        .map_err(|error| error::chain(&error))
+    /// The settings under a host's own name. Docker Hub has two names.
+    fn own_settings(&self, endpoint: &Endpoint) -> Option<&HostSettings> {
+        self.hosts.get(endpoint.server()).or_else(|| self.hosts.get(&endpoint.host))
     }
 
-    /// The logins to try at a host: the given ones, the host's own, and anonymous.
-    fn users(&self, endpoint: &Endpoint, logins: &[Login]) -> Vec<RegistryAuth> {
-        let own = self.hosts.get(&endpoint.host).and_then(|settings| settings.login.as_ref());
-        let basic = |login: &Login| RegistryAuth::Basic(login.username.clone(), login.password.clone());
-        logins.iter().chain(own).map(basic).chain([RegistryAuth::Anonymous]).collect()
+    fn settings(&self, endpoint: &Endpoint) -> Option<&HostSettings> {
+        self.own_settings(endpoint).or_else(|| self.hosts.get(ANY))
+    }
+
+    /// Whether an administrator has named a host. Any other host comes from the name of an image, so a tenant may have chosen it.
+    fn is_listed(&self, endpoint: &Endpoint) -> bool {
+        let mut endpoints = self.mirrors.values().flat_map(|mirror| &mirror.endpoints);
+        self.own_settings(endpoint).is_some() || endpoints.any(|listed| listed.host == endpoint.host)
+    }
+
+    /// Where a pull from a host may connect.
+    fn reach(&self, endpoint: &Endpoint) -> Reach {
+        if self.is_listed(endpoint) { Reach::Administrator } else { Reach::TenantOrLoopback }
+    }
+
+    fn tls(&self, endpoint: &Endpoint) -> TlsClient {
+        let settings = self.settings(endpoint).cloned().unwrap_or_default();
+        let trust = if settings.skip_verify {
+            Trust::Any
+        } else {
+            Trust::Authorities(settings.authorities.into_iter().chain([Authorities::of_machine()]).collect())
+        };
+        TlsClient { trust, identity: settings.identity, alpn: Alpn::Http1 }
+    }
+
+    /// The logins to try at a host: the given ones, the host's own, and `None` for an anonymous user.
+    fn users(&self, endpoint: &Endpoint, logins: &[Login]) -> Vec<Option<Login>> {
+        // Otherwise a tenant would get the password of `*` by naming a registry of their own.
+        let settings = self.settings(endpoint).filter(|_| self.is_listed(endpoint));
+        let own = settings.and_then(|settings| settings.login.as_ref());
+        logins.iter().chain(own).cloned().map(Some).chain([None]).collect()
     }
 }
 
@@ -145,53 +157,24 @@ impl Mirror {
     }
 }
 
-/// The same image at another host.
-fn at(endpoint: &Endpoint, repository: &str, image: &Reference) -> Reference {
-    let (host, repository) = (endpoint.host.clone(), repository.to_owned());
-    match (image.digest(), image.tag()) {
-        (Some(digest), _) => Reference::with_digest(host, repository, digest.to_owned()),
-        (None, tag) => Reference::with_tag(host, repository, tag.unwrap_or("latest").to_owned()),
-    }
-}
-
-/// Whether a registry is on this machine, which rules out eavesdropping.
-fn is_loopback(registry: &str) -> bool {
-    let host = match registry.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
-        _ => registry,
-    };
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
-}
-
-/// The client takes the process' default provider of TLS, and panics where there is none.
-#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
-fn provide_tls() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        // An embedder's own choice stays.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-    });
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn reference(name: &str) -> Reference {
-        coracle_runtime::canonical_image_name(name).unwrap().parse().unwrap()
+        Reference::of(&coracle_runtime::canonical_image_name(name).unwrap())
     }
 
     fn places(registries: &Registries, name: &str) -> Vec<String> {
         let place = |source: Source| {
             let scheme = if source.endpoint.http { "http" } else { "https" };
-            format!("{scheme}://{} {}", source.endpoint.host, source.reference.repository())
+            format!("{scheme}://{} {}", source.endpoint.host, source.reference.repository)
         };
         registries.sources(&reference(name)).into_iter().map(place).collect()
     }
 
     fn endpoint(http: bool, host: &str) -> Endpoint {
-        Endpoint { http, host: host.to_owned() }
+        Endpoint { http, ..Endpoint::of_registry(host) }
     }
 
     #[test]
@@ -234,8 +217,34 @@ mod tests {
         let mut registries = Registries::default();
         let settings = HostSettings { login: Some(login("own")), ..HostSettings::default() };
         registries.hosts.insert("r".into(), settings);
-        let basic = |name: &str| RegistryAuth::Basic(name.into(), "p".into());
         let users = registries.users(&endpoint(false, "r"), &[login("pod")]);
-        assert_eq!(users, [basic("pod"), basic("own"), RegistryAuth::Anonymous]);
+        assert_eq!(users, [Some(login("pod")), Some(login("own")), None]);
+    }
+
+    #[test]
+    fn the_settings_of_all_hosts_give_a_tenants_registry_no_password_and_no_wider_reach() {
+        let login = Login { username: "admin".into(), password: "p".into() };
+        let mut registries = Registries::default();
+        let any = HostSettings { login: Some(login.clone()), skip_verify: true, ..HostSettings::default() };
+        registries.hosts.insert(ANY.into(), any);
+        registries.hosts.insert("registry-1.docker.io".into(), HostSettings::default());
+        let mirror = endpoint(false, "mirror");
+        registries.mirrors.insert(ANY.into(), Mirror { endpoints: vec![mirror.clone()], rewrite: Vec::new() });
+        let tenants = endpoint(false, "tenant.example.com");
+        assert!(matches!(registries.tls(&tenants).trust, Trust::Any));
+        assert_eq!(registries.users(&tenants, &[]), [None]);
+        assert_eq!(registries.reach(&tenants), Reach::TenantOrLoopback);
+        assert_eq!(registries.users(&mirror, &[]), [Some(login), None]);
+        assert!(matches!(registries.tls(&endpoint(false, "docker.io")).trust, Trust::Authorities(_)));
+    }
+
+    #[test]
+    fn an_endpoint_with_a_path_does_not_stand_for_its_host() {
+        let mut registries = Registries::default();
+        let endpoints = vec!["r:5000/v2/cache".parse().unwrap()];
+        registries.mirrors.insert("r:5000".into(), Mirror { endpoints, rewrite: Vec::new() });
+        let sources = registries.sources(&reference("r:5000/web"));
+        let roots: Vec<String> = sources.iter().map(|source| source.endpoint.root()).collect();
+        assert_eq!(roots, ["https://r:5000/v2/cache", "https://r:5000/v2"]);
     }
 }

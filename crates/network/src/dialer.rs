@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use coracle_api::resources::{NODES, PODS, SERVICES};
 use coracle_api::{Object, ObjectKey, Revision, Uid};
+use coracle_outbound::{RESTRICTED, Scheme, is_restricted};
 use coracle_runtime::{ByteStream, Destination, OpenError, Runtime, StreamSpec};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
@@ -32,6 +32,7 @@ mod handover;
 mod host;
 mod join;
 mod names;
+mod outside;
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only the host network lists openings"))]
 mod policy;
 mod requests;
@@ -44,20 +45,19 @@ use endpoints::{Candidates, Unroutable};
 pub(crate) use endpoints::{
     Endpoint, Published, Service, external_name, published, published_in, ready_on, service, service_at, service_port,
 };
-use guests::{UNREACHABLE, is_reachable, plain};
+use guests::plain;
 pub use guests::{datagrams_from_pod, resolve};
 use handover::ServiceStream;
 pub use host::dial_from_host;
 pub(crate) use join::join_service;
 use names::Name;
+pub(crate) use outside::{OutsideError, dial_host, dial_outside, outside_host};
 pub(crate) use policy::{End, is_within};
 #[cfg(target_os = "linux")]
 pub(crate) use policy::{Opening, about, openings, pods_in};
 pub(crate) use requests::{Connection, Place, Taken, reach_for_request};
 pub use turns::Turns;
 
-/// How long a connection that leaves the process may take to open.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection waits for new endpoints when all that are known refuse it. A pod that ends refuses before its
 /// endpoint is taken out, which takes milliseconds.
 const ENDPOINTS_WAIT: Duration = Duration::from_secs(2);
@@ -219,7 +219,7 @@ pub fn dial_from_pod<'a>(
                 let endpoint = ready.into_iter().next().ok_or_else(|| no_such_host(&to.host))?;
                 open(plane, &end, &endpoint).await
             }
-            Name::Outside(name) => outside(plane, &end, &name, port).await,
+            Name::Outside(name) => Ok(dial_outside(plane, &end, &name, port, Scheme::Tcp).await?),
             Name::Unknown => Err(no_such_host(&to.host)),
         }
     })
@@ -561,8 +561,9 @@ async fn dial_address(
         return Err(OpenError(format!("dial {network} {address}: connect: no route to host")));
     }
     permit(plane, from, &End::Address(address.ip()), port, protocol)?;
-    if matches!(from, End::Pod(_)) && !is_reachable(address.ip()) {
-        return Err(OpenError(format!("dial {network} {address}: connect: no route to host: {UNREACHABLE}")));
+    // Tenants also choose the addresses of an Ingress and of the API server's proxy, with an EndpointSlice.
+    if is_restricted(address.ip()) {
+        return Err(OpenError(format!("dial {network} {address}: connect: no route to host: {RESTRICTED}")));
     }
     match protocol {
         Protocol::Tcp => tcp(address).await,
@@ -573,52 +574,8 @@ async fn dial_address(
     }
 }
 
-/// A connection of the API server to the host of a URL. The machine resolves the name, and its loopback is allowed.
-pub(crate) async fn dial_host(plane: &Arc<DataPlane>, host: &str, port: u16) -> Result<ByteStream, OpenError> {
-    let mut last = no_such_host(host);
-    for address in tokio::net::lookup_host((host, port)).await.map_err(|_| no_such_host(host))? {
-        let meant = match endpoints::service_at(&plane.view(), address.ip()) {
-            Some(service) => Meant::Service(ServicePort::for_api_server(service, port)),
-            None => Meant::Address(address, End::Node),
-        };
-        match dial_meant(plane, &meant).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
-}
-
-/// A name outside the cluster.
-async fn outside(plane: &DataPlane, from: &End, host: &str, port: u16) -> Result<ByteStream, OpenError> {
-    let addresses = tokio::net::lookup_host((host, port)).await.map_err(|_| no_such_host(host))?;
-    let mut last = no_such_host(host);
-    for address in addresses.filter(|address| is_reachable(address.ip())) {
-        let dialed = match permit(plane, from, &End::Address(address.ip()), port, Protocol::Tcp) {
-            Ok(()) => tcp(address).await,
-            Err(denied) => Err(denied),
-        };
-        match dialed {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
-}
-
 async fn tcp(address: SocketAddr) -> Result<ByteStream, OpenError> {
-    let stream = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => {
-            let why = match error.kind() {
-                std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
-                _ => error.to_string(),
-            };
-            return Err(OpenError(format!("dial tcp {address}: connect: {why}")));
-        }
-        Err(_) => return Err(OpenError(format!("dial tcp {address}: i/o timeout"))),
-    };
-    let _ = stream.set_nodelay(true);
+    let stream = coracle_outbound::tcp(address).await.map_err(|error| OpenError(error.to_string()))?;
     Ok(Box::pin(stream.compat()))
 }
 

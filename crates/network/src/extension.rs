@@ -9,6 +9,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
 use coracle_api::{Endpoint, ObjectKey, Revision, Status, UserInfo};
+use coracle_outbound::{Alpn, Authorities, CertifiedKey, TlsClient, Trust};
 use coracle_runtime::ByteStream;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
@@ -18,18 +19,13 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::ServerName;
-use rustls::sign::CertifiedKey;
 use serde_json::Value;
 use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
 
 use crate::DataPlane;
 use crate::dialer::{self, ServicePort};
 use crate::scale_to_zero::is_scaled;
-use crate::trust::{self, Authorities};
 use crate::tunnel::{StreamPermit, proxy};
 
 /// How many connections wait for their next call.
@@ -96,18 +92,12 @@ fn scales_to_zero(plane: &DataPlane, endpoint: &Endpoint) -> bool {
 }
 
 /// The client of one member. It keeps connections for the next call.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Client {
-    provider: Arc<CryptoProvider>,
     idle: Mutex<Vec<Connection>>,
 }
 
 impl Client {
-    /// A client without connections.
-    pub fn new(provider: Arc<CryptoProvider>) -> Self {
-        Self { provider, idle: Mutex::default() }
-    }
-
     /// Sends a request and reads the whole answer. The caller bounds the time, to 30 seconds at most.
     ///
     /// # Errors
@@ -137,7 +127,7 @@ impl Client {
             };
             let (connection, response) = match reused {
                 Some(answered) => answered,
-                None => send(self.open(plane, server, routes).await?).await.map_err(|error| error.to_string())?,
+                None => send(open(plane, server, routes).await?).await.map_err(|error| error.to_string())?,
             };
             let status = response.status().as_u16();
             let body = Limited::new(response.into_body(), bytes_max).collect().await.map_err(|error| {
@@ -180,7 +170,7 @@ impl Client {
             name_user(request.headers_mut(), user)
                 .map_err(|_| Status::bad_request("the name, groups or extras of the user do not fit into headers"))?;
             let answering = async {
-                let stream = self.connect(plane, server).await.map_err(|why| proxy::unreachable(&why))?;
+                let stream = connect(plane, server).await.map_err(|why| proxy::unreachable(&why))?;
                 proxy::send(stream.compat(), request).await
             };
             let late = |_| proxy::unreachable("context deadline exceeded");
@@ -209,30 +199,29 @@ impl Client {
         let found = idle.iter().rposition(|kept| kept.server.is(server))?;
         Some(idle.remove(found))
     }
+}
 
-    async fn open(&self, plane: &Arc<DataPlane>, server: &Server, routes: Vec<Revision>) -> Result<Connection, String> {
-        let stream = TokioIo::new(self.connect(plane, server).await?.compat());
-        let (sender, connection) = http1::handshake(stream).await.map_err(|error| error.to_string())?;
-        tokio::spawn(plane.shutdown.clone().run_until_cancelled_owned(tokio::time::timeout(CLOSE_AFTER, connection)));
-        Ok(Connection { server: server.clone(), sender, opened: Instant::now(), routes })
-    }
+async fn open(plane: &Arc<DataPlane>, server: &Server, routes: Vec<Revision>) -> Result<Connection, String> {
+    let stream = TokioIo::new(connect(plane, server).await?.compat());
+    let (sender, connection) = http1::handshake(stream).await.map_err(|error| error.to_string())?;
+    tokio::spawn(plane.shutdown.clone().run_until_cancelled_owned(tokio::time::timeout(CLOSE_AFTER, connection)));
+    Ok(Connection { server: server.clone(), sender, opened: Instant::now(), routes })
+}
 
-    async fn connect(&self, plane: &Arc<DataPlane>, server: &Server) -> Result<ByteStream, String> {
-        let stream = dial(plane, &server.endpoint).await?;
-        if server.is_plain(&plane.view()) {
-            return Ok(stream);
-        }
-        let name = ServerName::try_from(server.endpoint.server_name()).map_err(|error| error.to_string())?;
-        let authorities = match server.ca_bundle.as_deref() {
-            None => None,
-            Some([]) => Some(vec![Authorities::of_machine()]),
-            Some(bundle) => Some(vec![Authorities::of_pem(bundle)?]),
-        };
-        let connector =
-            TlsConnector::from(Arc::new(trust::config(&self.provider, authorities, server.identity.clone())?));
-        let secured = connector.connect(name, stream.compat()).await.map_err(|error| trust::explain(&error))?;
-        Ok(Box::pin(secured.compat()))
+async fn connect(plane: &Arc<DataPlane>, server: &Server) -> Result<ByteStream, String> {
+    let stream = dial(plane, &server.endpoint).await?;
+    if server.is_plain(&plane.view()) {
+        return Ok(stream);
     }
+    let trust = match server.ca_bundle.as_deref() {
+        None => Trust::Any,
+        Some([]) => Trust::machine(),
+        Some(bundle) => Trust::Authorities(vec![Authorities::of_pem(bundle).map_err(|error| error.to_string())?]),
+    };
+    let tls = TlsClient { trust, identity: server.identity.clone(), alpn: Alpn::Http1 };
+    let name = server.endpoint.server_name();
+    let secured = tls.connect(&name, stream.compat()).await.map_err(|error| error.to_string())?;
+    Ok(Box::pin(secured.compat()))
 }
 
 async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream, String> {

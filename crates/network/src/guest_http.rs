@@ -7,23 +7,21 @@ use std::sync::Arc;
 use coracle_api::outgoing::{AUTHORITIES, CLIENT_CERTIFICATE, authorities};
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
 use coracle_api::{ObjectKey, Uid};
+use coracle_outbound::{Alpn, Authorities, ConnectError, HandshakeError, Scheme, TlsClient, Trust};
 use coracle_runtime::{ByteStream, Destination, HttpConnectError, HttpConnection};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
-use rustls::ClientConfig;
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::ServerName;
 use serde_json::Value;
-use tokio_rustls::TlsConnector;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
 
-use crate::trust::{self, Authorities};
-use crate::{DataPlane, dialer};
+use crate::dialer::{End, OutsideError};
+use crate::{DataPlane, dialer, secrets};
 
 /// The ConfigMap of each namespace that has the cluster's authority.
 const CLUSTER_AUTHORITY: &str = "kube-root-ca.crt";
 
-/// Opens a connection for a guest's requests. With `tls`, it offers HTTP/2 and HTTP/1.1.
+/// Opens a connection for a guest's requests. With TLS, it offers HTTP/2 and HTTP/1.1. The member's proxy applies to
+/// servers outside the cluster.
 ///
 /// # Errors
 ///
@@ -32,12 +30,12 @@ pub fn connect<'a>(
     plane: &'a Arc<DataPlane>,
     from: &'a Uid,
     to: &'a Destination,
-    tls: Option<&'a Arc<CryptoProvider>>,
+    is_tls: bool,
 ) -> BoxFuture<'a, Result<HttpConnection, HttpConnectError>> {
     Box::pin(async move {
-        let config = tls.map(|provider| config(provider, &plane.view(), from)).transpose();
+        let config = is_tls.then(|| config(&plane.view(), from)).transpose();
         let config = config.map_err(HttpConnectError::Configuration)?;
-        let stream = dialer::dial_from_pod(plane, from, to).await?;
+        let stream = dial(plane, from, to, if is_tls { Scheme::Https } else { Scheme::Http }).await?;
         if let Some(config) = config {
             return handshake(config, &to.host, stream).await;
         }
@@ -46,7 +44,7 @@ pub fn connect<'a>(
     })
 }
 
-/// Opens a connection for another protocol than HTTP, with the same policies and the same TLS settings.
+/// Opens a connection for another protocol than HTTP, with the same policies and the same TLS settings, but no proxy.
 ///
 /// # Errors
 ///
@@ -55,38 +53,52 @@ pub async fn connect_stream(
     plane: &Arc<DataPlane>,
     from: &Uid,
     to: &Destination,
-    tls: Option<&Arc<CryptoProvider>>,
+    is_tls: bool,
 ) -> Result<ByteStream, HttpConnectError> {
-    let config = tls.map(|provider| config(provider, &plane.view(), from)).transpose();
+    let config = is_tls.then(|| config(&plane.view(), from)).transpose();
     let config = config.map_err(HttpConnectError::Configuration)?;
     let stream = dialer::dial_from_pod(plane, from, to).await?;
-    let Some(mut config) = config else { return Ok(stream) };
-    config.alpn_protocols.clear();
-    Ok(handshake(config, &to.host, stream).await?.stream)
+    let Some(config) = config else { return Ok(stream) };
+    Ok(handshake(TlsClient { alpn: Alpn::None, ..config }, &to.host, stream).await?.stream)
 }
 
-async fn handshake(config: ClientConfig, host: &str, stream: ByteStream) -> Result<HttpConnection, HttpConnectError> {
-    let name = ServerName::try_from(host.to_owned()).map_err(|error| HttpConnectError::Handshake(error.to_string()))?;
-    let secured = TlsConnector::from(Arc::new(config)).connect(name, stream.compat()).await.map_err(|error| {
-        let why = trust::explain(&error);
-        match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-            _ if why.ends_with(trust::UNKNOWN_AUTHORITY) => {
-                HttpConnectError::Certificate(format!("{why}; the pod's annotation {AUTHORITIES} adds authorities"))
-            }
-            Some(rustls::Error::InvalidCertificate(_)) => HttpConnectError::Certificate(why),
-            _ => HttpConnectError::Handshake(why),
+async fn dial(
+    plane: &Arc<DataPlane>,
+    from: &Uid,
+    to: &Destination,
+    scheme: Scheme,
+) -> Result<ByteStream, HttpConnectError> {
+    let Some(host) = dialer::outside_host(plane, from, to) else {
+        return Ok(dialer::dial_from_pod(plane, from, to).await?);
+    };
+    dialer::dial_outside(plane, &End::Pod(from.clone()), &host, to.port, scheme).await.map_err(|error| match error {
+        // The guest knows of no proxy, so its log must explain the failure.
+        OutsideError::Connect(ConnectError::Proxy(why)) => HttpConnectError::Configuration(why.to_string()),
+        error => HttpConnectError::Open(error.into()),
+    })
+}
+
+async fn handshake(config: TlsClient, host: &str, stream: ByteStream) -> Result<HttpConnection, HttpConnectError> {
+    let secured = config.connect(host, stream.compat()).await.map_err(|error| match error {
+        HandshakeError::UnknownAuthority => {
+            HttpConnectError::Certificate(format!("{error}; the pod's annotation {AUTHORITIES} adds authorities"))
         }
+        _ if error.is_about_certificate() => HttpConnectError::Certificate(error.to_string()),
+        _ => HttpConnectError::Handshake(error.to_string()),
     })?;
     let is_http2 = secured.get_ref().1.alpn_protocol() == Some(b"h2");
     Ok(HttpConnection { stream: Box::pin(secured.compat()), is_http2, is_reusable: true })
 }
 
 /// The TLS settings of a pod. The error names the annotation and the object at fault.
-fn config(provider: &Arc<CryptoProvider>, view: &View, pod: &Uid) -> Result<ClientConfig, String> {
+fn config(view: &View, pod: &Uid) -> Result<TlsClient, String> {
     let pod = view.by_uid(pod).ok_or("the pod is deleted")?;
     let (namespace, pod) = (&pod.key().namespace, pod.value(None));
     let annotation = |name: &str| pod["metadata"]["annotations"][name].as_str();
-    let read = |key: &ObjectKey| Authorities::of_pem(&field(&*object(view, key)?, key, "ca.crt")?);
+    let read = |key: &ObjectKey| {
+        let bundle = field(&*object(view, key)?, key, "ca.crt")?;
+        Authorities::of_pem(&bundle).map_err(|error| error.to_string())
+    };
     let at = |name: &str, key: &ObjectKey, why: String| {
         format!("the pod's annotation {name}: {} {:?}: {why}", key.resource, key.name)
     };
@@ -98,21 +110,20 @@ fn config(provider: &Arc<CryptoProvider>, view: &View, pod: &Uid) -> Result<Clie
     }
     let identity = annotation(CLIENT_CERTIFICATE).map(|name| {
         let key = ObjectKey::new(SECRETS, namespace, name);
-        let identity = object(view, &key).and_then(|secret| trust::certified_key(&secret, provider));
+        let identity =
+            object(view, &key).and_then(|secret| secrets::certified_key(&secret).map_err(|error| error.to_string()));
         identity.map(Arc::new).map_err(|why| at(CLIENT_CERTIFICATE, &key, why))
     });
-    let mut config = trust::config(provider, Some(trusted), identity.transpose()?)?;
-    config.alpn_protocols.insert(0, b"h2".to_vec());
-    Ok(config)
+    Ok(TlsClient { trust: Trust::Authorities(trusted), identity: identity.transpose()?, alpn: Alpn::Http2OrHttp1 })
 }
 
 fn object(view: &View, key: &ObjectKey) -> Result<Arc<Value>, String> {
     view.typed(key).ok_or_else(|| "not found".into())
 }
 
-fn field(object: &Value, key: &ObjectKey, name: &str) -> Result<Vec<u8>, String> {
+fn field(object: &Value, key: &ObjectKey, name: &'static str) -> Result<Vec<u8>, String> {
     if key.resource == SECRETS {
-        return trust::secret_field(object, name);
+        return secrets::field(object, name).map_err(|error| error.to_string());
     }
     object["data"][name].as_str().map(Vec::from).ok_or_else(|| format!("it has no {name}"))
 }

@@ -22,11 +22,11 @@ mod range;
 mod reporter;
 mod reserved;
 pub mod scale_to_zero;
+mod secrets;
 pub mod services;
 #[cfg(test)]
 mod testing;
 pub mod traffic;
-mod trust;
 pub mod tunnel;
 mod unread;
 

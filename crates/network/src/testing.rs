@@ -6,18 +6,12 @@ use std::sync::Arc;
 use coracle_api::resources as r;
 use coracle_api::{Attributes, GroupResource, ObjectKey, Request, Status, canonical_json};
 use coracle_base::{Instant, Now, Rng, Timestamp};
+pub(crate) use coracle_outbound::provider;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
-use rustls::crypto::CryptoProvider;
 use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::{Api, DataPlane, Pods, Range, Responding};
-
-/// The TLS provider for tests.
-#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
 
 /// The resource of a kind that tests use.
 #[track_caller]

@@ -1,24 +1,18 @@
 //! HTTP and HTTPS probes.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_runtime::{ByteStream, ProbeResult};
+use coracle_outbound::{HandshakeError, TlsClient};
+use coracle_runtime::ProbeResult;
 use http::response::Parts;
 use http::{HeaderName, HeaderValue, Request};
 use http_body_util::Empty;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
+use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use url::{Position, Url};
 
 use crate::{Connect, authority, open, rooted};
@@ -97,33 +91,12 @@ async fn ask(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Result<P
     if !get.https {
         return send(stream.compat(), request).await;
     }
-    let name = match get.host {
-        Some(host) => ServerName::try_from(host.to_owned()).map_err(|error| Failed::Request(error.to_string()))?,
-        None => ServerName::IpAddress(address.into()),
-    };
-    send(secure(stream, name).await.map_err(Failed::Transport)?, request).await
-}
-
-/// TLS with any server, whose certificate is not checked. A name is told to the server, an address is not.
-///
-/// # Errors
-///
-/// When the other end speaks no TLS, or none that is understood here.
-#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
-pub async fn secure(stream: ByteStream, name: ServerName<'static>) -> Result<TlsStream<Compat<ByteStream>>, String> {
-    let config = unverified_client(Arc::new(ring::default_provider())).map_err(|error| error.to_string())?;
-    let connector = TlsConnector::from(Arc::new(config));
-    connector.connect(name, stream.compat()).await.map_err(|error| error.to_string())
-}
-
-/// The configuration of a TLS client that accepts every certificate. The server still proves that it has the certificate's key.
-///
-/// # Errors
-///
-/// When the provider supports neither TLS 1.2 nor 1.3.
-pub fn unverified_client(provider: Arc<CryptoProvider>) -> Result<ClientConfig, rustls::Error> {
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions()?;
-    Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))).with_no_client_auth())
+    let host = get.host.map_or_else(|| address.to_string(), str::to_owned);
+    let secured = TlsClient::unverified().connect(&host, stream.compat()).await.map_err(|error| match error {
+        HandshakeError::Name(_) => Failed::Request(error.to_string()),
+        _ => Failed::Transport(error.to_string()),
+    })?;
+    send(secured, request).await
 }
 
 async fn send(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<Empty<Bytes>>) -> Result<Parts, Failed> {
@@ -159,47 +132,9 @@ fn request(authority: &str, path: &str, headers: &[(String, String)]) -> Result<
     Ok(request)
 }
 
-#[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use coracle_runtime::Connecting;
+    use coracle_runtime::{ByteStream, Connecting};
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
     use tokio_util::compat::TokioAsyncReadCompatExt as _;
 

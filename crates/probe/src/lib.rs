@@ -11,8 +11,6 @@ use std::time::Duration;
 
 use coracle_runtime::{ByteStream, Connecting, ProbeAction, ProbeResult};
 
-pub use self::http::{secure, unverified_client};
-
 /// Opens a connection to a port: of the pod, or of another host where one is named.
 pub trait Connect: Send + Sync {
     /// Opens it.

@@ -147,7 +147,7 @@ impl PodWorker {
         let result = match (self.node_files.usage.clone(), self.dir()) {
             (Some(usage), Ok(dir)) => match source {
                 VolumeSource::Image { reference, policy, logins } => {
-                    // In a task of its own: the client of registries panics at some answers.
+                    // In a task of its own: a registry is hostile input, and the node must hear of a panic, too.
                     let pulling =
                         tokio::spawn(pull_volume(Arc::clone(&self.shared), dir, name, reference, policy, logins));
                     pulling.await.unwrap_or_else(|error| Err(format!("the pull failed: {error}")))

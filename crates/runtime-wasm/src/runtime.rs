@@ -311,7 +311,7 @@ impl Runtime for WasmRuntime {
                 let shared = Arc::clone(&self.shared);
                 self.shared.io.spawn(async move {
                     let request = PullRequest { pull, image: image.clone(), policy, logins };
-                    // In a task of its own: the client of registries panics at some answers, and the node must hear of it.
+                    // In a task of its own: a registry is hostile input, and the node must hear of a panic, too.
                     let pulling = Arc::clone(&shared);
                     let pulled = tokio::spawn(async move { pulling.pull(request).await }).await;
                     let result =

@@ -599,7 +599,7 @@ pub enum HttpConnectError {
     /// The dial failed.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The pod names an authority or a client certificate that the host cannot read.
+    /// The pod names an authority or a client certificate that the host cannot read, or the host's proxy gives no connection.
     #[error("{0}")]
     Configuration(String),
     /// The host refused the server's certificate.

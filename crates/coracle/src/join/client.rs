@@ -110,7 +110,7 @@ pub(crate) async fn join(
 
 /// The authority of the cluster, if it is the one that the token names. Nothing secret is sent to learn that.
 async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error> {
-    let unverified = coracle_probe::unverified_client(provider()).map_err(|e| Error::tls(&e))?;
+    let unverified = coracle_outbound::TlsClient::unverified().config();
     let certificate = ask(address, unverified, Method::GET, CA_PATH, Vec::new()).await?;
     let certificate = String::from_utf8_lossy(&certificate).into_owned();
     if ca_hash(&certificate).as_deref() == Some(token.ca.as_str()) {

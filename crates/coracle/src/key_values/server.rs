@@ -145,9 +145,7 @@ async fn connect(plane: Arc<DataPlane>, pod: Uid, address: Address, secret: Revi
     {
         return Err(format!("the pod's annotation {ALLOWED_HOSTS} does not allow {}:{}", to.host, to.port));
     }
-    let tls = is_tls.then(crate::tls::provider);
-    let stream =
-        guest_http::connect_stream(&plane, &pod, &to, tls.as_ref()).await.map_err(|error| error.to_string())?;
+    let stream = guest_http::connect_stream(&plane, &pod, &to, is_tls).await.map_err(|error| error.to_string())?;
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
     let connected = MultiplexedConnection::new_with_config(&login, Bounded::new(stream.compat()), config).await;
     let (client, driver) = connected.map_err(|error| error.to_string())?;

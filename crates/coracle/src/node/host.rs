@@ -94,10 +94,11 @@ impl RuntimeHost for Host {
     }
 
     fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
-        let (plane, from, tls) = (self.data_plane(), from.clone(), is_tls.then(crate::tls::provider));
+        let plane = self.data_plane();
+        let from = from.clone();
         Box::pin(async move {
             let plane = plane?;
-            guest_http::connect(&plane, &from, &to, tls.as_ref()).await
+            guest_http::connect(&plane, &from, &to, is_tls).await
         })
     }
 

@@ -4,18 +4,16 @@ use std::collections::BTreeMap;
 use std::io::{Cursor, Write as _};
 use std::path::Path;
 
-use oci_client::manifest::{OciDescriptor, OciImageIndex, OciManifest};
 use tempfile::NamedTempFile;
 
 use super::artifact::{self, Described, Plan};
+use super::manifest::{DOCUMENT_BYTES_MAX, OciDescriptor, OciImageIndex, OciManifest};
 use super::unpack::Tree;
 use crate::digest::digest;
 use crate::files::{ImageConfig, Unpacked};
 
 /// The most entries of an archive that are read.
 const ENTRIES_MAX: usize = 4_096;
-/// The most bytes of an index, a manifest or a config.
-const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 
 /// Whether a file is an uncompressed tar archive in the OCI image layout, with one image, and that is WebAssembly.
 pub fn is_wasm_archive(bytes: &[u8]) -> bool {

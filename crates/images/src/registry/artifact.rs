@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use coracle_runtime::RuntimeKind;
-use oci_client::manifest::{OciDescriptor, OciImageIndex, OciImageManifest};
 use serde_json::Value;
 
+use super::manifest::{IndexEntry, OciDescriptor, OciImageIndex, OciImageManifest};
 use super::unpack::{is_plain_file, title};
 use crate::files::{ImageConfig, has_wasm_extension};
 
@@ -69,9 +69,9 @@ fn container(platforms: &str) -> Refusal {
 
 /// Which of several images is the WebAssembly one.
 pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
-    let platform = |entry: &oci_client::manifest::ImageIndexEntry| {
+    let platform = |entry: &IndexEntry| {
         let platform = entry.platform.as_ref()?;
-        Some((platform.os.to_string(), platform.architecture.to_string()))
+        Some((platform.os.clone(), platform.architecture.clone()))
     };
     let wasi = |os: &str, architecture: &str| WASI.contains(&os) && architecture == "wasm";
     let found = index.manifests.iter().find(|entry| platform(entry).is_some_and(|(os, arch)| wasi(&os, &arch)));
@@ -95,8 +95,7 @@ pub(super) fn choose(index: &OciImageIndex) -> Result<String, Refusal> {
 /// The same for an image volume. A guest runs none of its files, so the first image for Linux will do.
 pub(super) fn choose_for_files(index: &OciImageIndex) -> Result<String, Refusal> {
     let mut entries = index.manifests.iter();
-    let linux =
-        entries.find(|entry| entry.platform.as_ref().is_some_and(|platform| platform.os.to_string() == "linux"));
+    let linux = entries.find(|entry| entry.platform.as_ref().is_some_and(|platform| platform.os == "linux"));
     choose(index).or_else(|refusal| linux.map(|entry| entry.digest.clone()).ok_or(refusal))
 }
 

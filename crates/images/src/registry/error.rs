@@ -1,6 +1,33 @@
 //! A registry's failure, in one sentence.
 
-use oci_client::errors::{OciDistributionError, OciErrorCode};
+use coracle_outbound::{ConnectError, HandshakeError, HttpError, Response};
+use http::StatusCode;
+use serde::Deserialize;
+
+/// The most bytes of an error page that are read.
+const PAGE_BYTES_MAX: usize = 64 << 10;
+
+/// Who reads a failure's message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Audience {
+    /// Whoever may read the pod and its Events.
+    Tenant,
+    /// The machine's user.
+    Administrator,
+}
+
+/// The errors of the distribution specification.
+#[derive(Debug, Default, Deserialize)]
+struct Page {
+    errors: Vec<PageError>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct PageError {
+    code: String,
+    message: String,
+}
 
 /// Why something cannot be had of a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,33 +47,52 @@ impl Failure {
         why
     }
 
-    pub(super) fn of(error: &OciDistributionError) -> Self {
-        use OciDistributionError as E;
-        match error {
-            E::UnauthorizedError { .. } => Self::Denied("unauthorized: authentication required".into()),
-            E::AuthenticationFailure(why) => Self::Denied(format!("unauthorized: {}", brief(why))),
-            E::RegistryError { envelope, .. } => {
-                let message = |error: &oci_client::errors::OciError| brief(&error.message);
-                let told = envelope.errors.iter().map(message).collect::<Vec<_>>().join("; ");
-                match envelope.errors.first().map(|error| &error.code) {
-                    Some(OciErrorCode::Unauthorized) => Self::Denied(format!("unauthorized: {told}")),
-                    Some(OciErrorCode::Denied) => Self::Denied(format!("denied: {told}")),
-                    // Registries report a forbidden repository as unknown.
-                    Some(OciErrorCode::NameUnknown) => Self::Denied(format!("name unknown: {told}")),
-                    Some(OciErrorCode::ManifestUnknown | OciErrorCode::NotFound | OciErrorCode::BlobUnknown) => {
-                        Self::Missing(told)
-                    }
-                    Some(OciErrorCode::Toomanyrequests) => Self::Broken(format!("toomanyrequests: {told}")),
-                    _ => Self::Broken(told),
-                }
-            }
-            E::ServerError { code: 401 | 403, message, .. } => Self::Denied(format!("denied: {}", brief(message))),
-            E::ServerError { code: 404, message, .. } => Self::Missing(brief(message)),
-            E::ServerError { code, message, .. } => {
-                Self::Broken(format!("the registry answered {code}: {}", brief(message)))
-            }
-            error => Self::Broken(chain(error)),
+    /// The failure that a response reports. A tenant gets no words of a server at a restricted address: those go to the member's log.
+    pub(super) async fn of_response(response: Response, audience: Audience) -> Self {
+        let status = response.status;
+        let is_hidden = response.is_restricted && audience == Audience::Tenant;
+        let host = response.url.origin().ascii_serialization();
+        let body = response.bytes(PAGE_BYTES_MAX).await.unwrap_or_default();
+        let page: Page = serde_json::from_slice(&body).unwrap_or_default();
+        let mut told = if page.errors.is_empty() {
+            brief(&String::from_utf8_lossy(&body))
+        } else {
+            brief(&page.errors.iter().map(|error| error.message.as_str()).collect::<Vec<_>>().join("; "))
+        };
+        if is_hidden {
+            tracing::info!(host, %status, text = told, "a local registry refused a request");
+            told = format!("{status}; the member's log has the local server's own words");
         }
+        match (status, page.errors.first().map_or("", |error| error.code.as_str())) {
+            (StatusCode::UNAUTHORIZED, _) => Self::Denied("unauthorized: authentication required".into()),
+            (_, "UNAUTHORIZED") => Self::Denied(format!("unauthorized: {told}")),
+            // Registries report a forbidden repository as unknown.
+            (_, "NAME_UNKNOWN") => Self::Denied(format!("name unknown: {told}")),
+            (_, "TOOMANYREQUESTS") => Self::Broken(format!("toomanyrequests: {told}")),
+            (StatusCode::FORBIDDEN, _) | (_, "DENIED") => Self::Denied(format!("denied: {told}")),
+            (StatusCode::NOT_FOUND, _) | (_, "MANIFEST_UNKNOWN" | "BLOB_UNKNOWN" | "NOT_FOUND") => Self::Missing(told),
+            _ if is_hidden => Self::Broken(format!("the registry answered {told}")),
+            _ => Self::Broken(format!("the registry answered {}: {told}", status.as_u16())),
+        }
+    }
+}
+
+/// Adds the setting that helps, where there is one.
+impl From<HttpError> for Failure {
+    fn from(error: HttpError) -> Self {
+        let advice = match &error {
+            HttpError::Connect(ConnectError::Restricted(_)) => {
+                "; a registry that the file of --registries lists may lead there"
+            }
+            HttpError::Handshake(_, HandshakeError::UnknownAuthority | HandshakeError::MarkedAsCa) => {
+                "; `ca_file` in the file of --registries adds a trusted certificate"
+            }
+            HttpError::Handshake(_, HandshakeError::NotTls) => {
+                "; an http:// endpoint in the file of --registries turns TLS off"
+            }
+            _ => "",
+        };
+        Self::Broken(format!("{error}{advice}"))
     }
 }
 

@@ -8,19 +8,20 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use coracle_runtime::{ImageError, ImageInfo, Login, canonical_image_name};
 use futures_util::future::BoxFuture;
-use oci_client::Reference;
-use oci_client::manifest::{OciDescriptor, OciImageIndex, OciImageManifest, OciManifest};
+use http::header::ACCEPT;
+use http::{HeaderValue, Method};
 use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 
 use super::artifact::{self, Plan, Refusal};
 use super::error::Failure;
+use super::manifest::{DOCUMENT_BYTES_MAX, OciDescriptor, OciImageIndex, OciImageManifest, OciManifest};
 use super::unpack::Tree;
-use super::visitor::Visitor;
-use super::{PROGRESS_DEADLINE, Registries, Source, layer};
+use super::visitor::{Purpose, Visitor};
+use super::{Reference, Registries, Source, is_digest, layer};
+use crate::digest::digest;
 use crate::files::{IMAGE_SIZE_MAX, ImageConfig, Unpacked};
 use crate::store::{Image, ImageStore};
 
@@ -29,12 +30,8 @@ const PULLS_MAX: usize = 4;
 /// The largest config.
 const CONFIG_SIZE_MAX: i64 = 1 << 20;
 /// The manifests that are understood.
-const MANIFESTS: &[&str] = &[
-    "application/vnd.oci.image.manifest.v1+json",
-    "application/vnd.oci.image.index.v1+json",
-    "application/vnd.docker.distribution.manifest.v2+json",
-    "application/vnd.docker.distribution.manifest.list.v2+json",
-];
+const MANIFESTS: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
+    application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 
 /// Fetches images for one node.
 #[derive(Debug)]
@@ -70,9 +67,9 @@ pub enum Contents {
 }
 
 /// An accepted login, with the manifest that the name resolves to.
-struct Found<'a> {
-    visitor: Visitor<'a>,
-    manifest: Bytes,
+struct Found {
+    visitor: Visitor,
+    manifest: Vec<u8>,
     digest: String,
 }
 
@@ -144,14 +141,14 @@ impl Fetcher {
         })
     }
 
-    async fn unpack_layers(&self, found: &Found<'_>, folder: PathBuf) -> Result<(), Stopped> {
+    async fn unpack_layers(&self, found: &Found, folder: PathBuf) -> Result<(), Stopped> {
         let manifest = image_manifest(found, artifact::choose_for_files).await?;
         let tree = self.tree(found, &manifest.layers, false).await?;
         layer::blocking(move || tree.move_to(&folder).map_err(not_unpacked)).await
     }
 
     /// Downloads and applies layers, one at a time.
-    async fn tree(&self, found: &Found<'_>, layers: &[OciDescriptor], is_by_digest: bool) -> Result<Tree, Stopped> {
+    async fn tree(&self, found: &Found, layers: &[OciDescriptor], is_by_digest: bool) -> Result<Tree, Stopped> {
         let new = if is_by_digest { Tree::by_digest } else { Tree::new };
         let mut tree = new(&self.dir, layers.len()).map_err(not_unpacked)?;
         for descriptor in layers {
@@ -164,20 +161,18 @@ impl Fetcher {
     }
 
     /// Finds the manifest that a name leads to.
-    async fn resolve(&self, name: &str, canonical: &str, logins: &[Login]) -> Result<Found<'_>, ImageError> {
+    async fn resolve(&self, name: &str, canonical: &str, logins: &[Login]) -> Result<Found, ImageError> {
         let failed = ImageError::Pull;
-        let reference: Reference =
-            canonical.parse().map_err(|error: oci_client::ParseError| ImageError::InvalidName(error.to_string()))?;
+        let reference = Reference::of(canonical);
         self.find(&reference, logins).await.map_err(|failure| match failure {
             Failure::Denied(why) => failed(format!(
                 "pull access denied for {}/{}, repository does not exist or may require authorization: {why}",
-                reference.registry(),
-                reference.repository()
+                reference.registry, reference.repository
             )),
             Failure::Missing(why) => failed(format!("{canonical}: not found: {why}")),
             // A user without a network can import the image.
             Failure::Broken(why) => {
-                let registry = reference.registry();
+                let registry = &reference.registry;
                 let otherwise = format!("an image can be imported as well: `coracle image import {name} FILE`");
                 failed(format!("the registry {registry} cannot be asked: {why}; {otherwise}"))
             }
@@ -185,7 +180,7 @@ impl Fetcher {
     }
 
     /// Asks each place as each user until one has the image.
-    async fn find(&self, image: &Reference, logins: &[Login]) -> Result<Found<'_>, Failure> {
+    async fn find(&self, image: &Reference, logins: &[Login]) -> Result<Found, Failure> {
         let mut failures: Vec<(String, Failure)> = Vec::new();
         for source in self.registries.sources(image) {
             match self.ask(&source, logins).await {
@@ -207,16 +202,12 @@ impl Fetcher {
         })
     }
 
-    async fn ask(&self, source: &Source, logins: &[Login]) -> Result<Found<'_>, Failure> {
+    async fn ask(&self, source: &Source, logins: &[Login]) -> Result<Found, Failure> {
         let mut refused = None;
         for user in self.registries.users(&source.endpoint, logins) {
-            let asked = async {
-                let visitor = self.registries.visitor(&source.endpoint, &source.reference, user).await?;
-                let (manifest, digest) = manifest(&visitor, &source.reference).await?;
-                Ok(Found { visitor, manifest, digest })
-            };
-            match asked.await {
-                Ok(found) => return Ok(found),
+            let visitor = self.registries.visitor(source, user, Purpose::Pull);
+            match manifest(&visitor, &source.reference.version).await {
+                Ok(manifest) => return Ok(Found { visitor, digest: digest(&manifest), manifest }),
                 // Keep the refusal of the pod's own login, which says more than the anonymous one.
                 Err(failure @ (Failure::Denied(_) | Failure::Missing(_))) => _ = refused.get_or_insert(failure),
                 Err(failure) => return Err(failure),
@@ -225,7 +216,7 @@ impl Fetcher {
         Err(refused.unwrap_or_else(|| Failure::Broken("there is nobody to ask as".into())))
     }
 
-    async fn contents(&self, store: &ImageStore, found: &Found<'_>) -> Result<Fetched, Stopped> {
+    async fn contents(&self, store: &ImageStore, found: &Found) -> Result<Fetched, Stopped> {
         let fetched = |config, contents, files| Fetched { manifest: found.digest.clone(), config, contents, files };
         // Under another name, or the same: nothing is to be fetched.
         if let Some(image) = store.of_manifest(&found.digest) {
@@ -291,17 +282,20 @@ fn not_unpacked(error: std::io::Error) -> Stopped {
     Stopped::Failed(format!("its files cannot be unpacked: {error}"))
 }
 
-async fn manifest(visitor: &Visitor<'_>, reference: &Reference) -> Result<(Bytes, String), Failure> {
-    let asked = visitor.ask(move || visitor.client.pull_manifest_raw(reference, &visitor.known_as, MANIFESTS));
-    match tokio::time::timeout(PROGRESS_DEADLINE, asked).await {
-        Ok(answer) => answer,
-        Err(_) => Err(Failure::Broken(format!("{} does not answer", reference.registry()))),
+/// The manifest of a tag, or the verified manifest of a digest.
+async fn manifest(visitor: &Visitor, version: &str) -> Result<Vec<u8>, Failure> {
+    let mut request = visitor.request(Method::GET, "manifests", version)?;
+    request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFESTS));
+    let manifest = visitor.send(request).await?.bytes(DOCUMENT_BYTES_MAX).await?;
+    if is_digest(version) && digest(&manifest) != version {
+        return Err(Failure::Broken(format!("it sends another manifest than {version}")));
     }
+    Ok(manifest)
 }
 
 /// The manifest of the one image that is meant.
 async fn image_manifest(
-    found: &Found<'_>,
+    found: &Found,
     choose: fn(&OciImageIndex) -> Result<String, Refusal>,
 ) -> Result<OciImageManifest, Stopped> {
     let parse = |bytes: &[u8]| -> Result<OciManifest, Stopped> {
@@ -311,16 +305,19 @@ async fn image_manifest(
         OciManifest::Image(manifest) => return Ok(manifest),
         OciManifest::ImageIndex(index) => index,
     };
-    let reference = found.visitor.image.clone_with_digest(choose(&index)?);
-    let answer = manifest(&found.visitor, &reference).await;
-    let (bytes, _) = answer.map_err(|failure| Stopped::Failed(failure.why()))?;
+    let chosen = choose(&index)?;
+    // Anything else would count as a tag, and would not be verified.
+    if !is_digest(&chosen) {
+        return Err(Stopped::Failed("its index has a malformed digest".into()));
+    }
+    let bytes = manifest(&found.visitor, &chosen).await.map_err(|failure| Stopped::Failed(failure.why()))?;
     match parse(&bytes)? {
         OciManifest::Image(manifest) => Ok(manifest),
         OciManifest::ImageIndex(_) => Err(Stopped::Failed("its index leads to another index".into())),
     }
 }
 
-async fn config(found: &Found<'_>, descriptor: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
+async fn config(found: &Found, descriptor: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
     if !(0..=CONFIG_SIZE_MAX).contains(&descriptor.size) {
         return Err(Stopped::Failed(format!("its config of {} bytes is too large", descriptor.size)));
     }

@@ -4,19 +4,20 @@ use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
 
+use coracle_outbound::{HttpError, Response};
 use flate2::read::MultiGzDecoder;
-use futures_util::StreamExt as _;
-use oci_client::client::{BlobResponse, SizedStream};
-use oci_client::manifest::OciDescriptor;
+use http::header::RANGE;
+use http::{HeaderValue, Method, StatusCode};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::artifact::Refusal;
-use super::error::chain;
+use super::error::Failure;
 use super::fetch::{Stopped, check_size};
+use super::manifest::OciDescriptor;
 use super::visitor::Visitor;
 use super::zstd::Frames;
-use crate::digest::digest_of;
+use crate::digest::{digest, digest_of};
 use crate::files::open_program;
 
 /// How often in a row a transfer may break without getting further. A registry without ranges starts each attempt at zero.
@@ -27,18 +28,26 @@ const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// A small blob, whole and verified.
-pub(super) async fn small(visitor: &Visitor<'_>, blob: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
-    let asked = visitor.ask(move || visitor.client.pull_blob_stream(&visitor.image, blob)).await;
-    let mut stream = asked.map_err(|failure| Stopped::Failed(failure.why()))?.stream;
-    let size = usize::try_from(blob.size).unwrap_or_default();
-    let mut bytes = Vec::with_capacity(size);
-    while let Some(piece) = stream.next().await {
-        bytes.extend_from_slice(&piece.map_err(|error| Stopped::Failed(chain(&error)))?);
-        if bytes.len() > size {
-            return Err(larger(blob));
-        }
+pub(super) async fn small(visitor: &Visitor, blob: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
+    let response = ask(visitor, blob, 0).await.map_err(|failure| Stopped::Failed(failure.why()))?;
+    let bytes = response.bytes(usize::try_from(blob.size).unwrap_or_default()).await.map_err(|error| match error {
+        HttpError::TooLarge(_) => larger(blob),
+        error => Stopped::Failed(error.to_string()),
+    })?;
+    if digest(&bytes) != blob.digest {
+        return Err(Stopped::Failed(format!("its config is not the {} that its manifest names", blob.digest)));
     }
     Ok(bytes)
+}
+
+/// Asks for a blob from an offset in bytes. A registry may send all of it instead.
+async fn ask(visitor: &Visitor, blob: &OciDescriptor, offset: u64) -> Result<Response, Failure> {
+    let mut request = visitor.request(Method::GET, "blobs", &blob.digest)?;
+    if offset > 0 {
+        let range = HeaderValue::try_from(format!("bytes={offset}-")).expect("digits are valid in a header");
+        request.headers.insert(RANGE, range);
+    }
+    visitor.send(request).await
 }
 
 fn larger(blob: &OciDescriptor) -> Stopped {
@@ -46,11 +55,7 @@ fn larger(blob: &OciDescriptor) -> Stopped {
 }
 
 /// A layer in a file, whole and verified.
-pub(super) async fn download(
-    visitor: &Visitor<'_>,
-    layer: &OciDescriptor,
-    dir: &Path,
-) -> Result<NamedTempFile, Stopped> {
+pub(super) async fn download(visitor: &Visitor, layer: &OciDescriptor, dir: &Path) -> Result<NamedTempFile, Stopped> {
     let size = check_size(layer)?;
     let failed =
         |error: std::io::Error| Stopped::Failed(format!("cannot keep what comes in {}: {error}", dir.display()));
@@ -64,7 +69,13 @@ pub(super) async fn download(
             if tries > RESUMES_MAX {
                 return Err(Stopped::Failed(format!("its layer broke off after {written} of {size} bytes: {why}")));
             }
-            tracing::debug!(image = %visitor.image, written, size, why, "going on with a pull");
+            tracing::debug!(
+                repository = visitor.source.reference.repository,
+                written,
+                size,
+                why,
+                "going on with a pull"
+            );
             tokio::time::sleep(RESUME_AFTER).await;
         }
     }
@@ -74,39 +85,29 @@ pub(super) async fn download(
 
 /// Takes as much as comes. The inner error is of a connection: it may be tried again.
 async fn go_on(
-    visitor: &Visitor<'_>,
+    visitor: &Visitor,
     layer: &OciDescriptor,
     out: &mut tokio::fs::File,
     written: &mut u64,
 ) -> Result<Result<(), String>, Stopped> {
     let disk = |error: std::io::Error| Stopped::Failed(format!("cannot keep what comes: {error}"));
-    let (client, image, from) = (&visitor.client, &visitor.image, *written);
-    let stream: SizedStream = if from == 0 {
-        match visitor.ask(move || client.pull_blob_stream(image, layer)).await {
-            Ok(stream) => stream,
-            Err(failure) => return Ok(Err(failure.why())),
-        }
-    } else {
-        match visitor.ask(move || client.pull_blob_stream_partial(image, layer, from, None)).await {
-            Ok(BlobResponse::Partial(stream)) => stream,
-            Ok(BlobResponse::Full(stream)) => {
-                // The registry restarts the transfer, so the file restarts too.
-                out.set_len(0).await.map_err(disk)?;
-                out.seek(SeekFrom::Start(0)).await.map_err(disk)?;
-                *written = 0;
-                stream
-            }
-            Err(failure) => return Ok(Err(failure.why())),
-        }
+    let mut response = match ask(visitor, layer, *written).await {
+        Ok(response) => response,
+        Err(failure) => return Ok(Err(failure.why())),
     };
+    if response.status != StatusCode::PARTIAL_CONTENT {
+        // The registry restarts the transfer, so the file restarts too.
+        out.set_len(0).await.map_err(disk)?;
+        out.seek(SeekFrom::Start(0)).await.map_err(disk)?;
+        *written = 0;
+    }
     let size = check_size(layer)?;
-    let mut pieces = stream.stream;
-    while let Some(piece) = pieces.next().await {
+    while let Some(piece) = response.chunk().await.transpose() {
         let piece = match piece {
             Ok(piece) => piece,
             Err(error) => {
                 out.flush().await.map_err(disk)?;
-                return Ok(Err(chain(&error)));
+                return Ok(Err(error.to_string()));
             }
         };
         if *written + piece.len() as u64 > size {

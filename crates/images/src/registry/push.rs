@@ -2,15 +2,16 @@
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
+use coracle_outbound::Request;
 use coracle_runtime::{Login, canonical_image_name};
 use futures_util::future::BoxFuture;
-use oci_client::client::{Config, ImageLayer};
-use oci_client::manifest::OciImageManifest;
-use oci_client::{Reference, RegistryOperation};
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Method};
 use serde_json::json;
 
 use super::error::Failure;
-use super::{Endpoint, Registries, is_loopback};
+use super::visitor::{Purpose, Visitor};
+use super::{Endpoint, Reference, Registries, Source, is_digest};
 use crate::digest::digest;
 use crate::inspect;
 use crate::store::to_binary;
@@ -44,46 +45,76 @@ pub fn push<'a>(
     Box::pin(async move {
         let failed = |why: String| PushError { name: name.to_owned(), why };
         let canonical = canonical_image_name(name).map_err(|why| failed(why.to_owned()))?;
-        let reference: Reference =
-            canonical.parse().map_err(|error: oci_client::ParseError| failed(error.to_string()))?;
-        if reference.digest().is_some() {
+        let reference = Reference::of(&canonical);
+        if is_digest(&reference.version) {
             return Err(failed("a name with a digest cannot be pushed to".into()));
         }
         let binary = to_binary(bytes).map_err(|why| failed(format!("it is not WebAssembly: {why}")))?;
         let config = config(&binary, created).map_err(&failed)?;
-        let http = registries.mirrors.get(reference.registry()).and_then(|mirror| {
-            let own = mirror.endpoints.iter().find(|endpoint| endpoint.host == reference.registry());
-            own.map(|endpoint| endpoint.http)
-        });
-        let host = reference.registry().to_owned();
-        let endpoint = Endpoint { http: http.unwrap_or_else(|| is_loopback(&host)), host };
-        let layer = ImageLayer::new(Bytes::from(binary), LAYER.to_owned(), None);
-        let config = Config::new(Bytes::from(config), CONFIG.to_owned(), None);
-        let mut manifest = OciImageManifest::build(std::slice::from_ref(&layer), &config, None);
-        manifest.media_type = Some(MANIFEST.to_owned());
-        let named = digest(&serde_json::to_vec(&manifest).map_err(|error| failed(error.to_string()))?);
+        let artifact = Artifact::new(config.into(), binary.into());
+        let source = Source { endpoint: own_endpoint(registries, &reference.registry), reference };
         let mut refused = None;
-        for user in registries.users(&endpoint, logins) {
-            let client = registries.client(&endpoint).map_err(&failed)?;
-            let pushed = async {
-                let user = registries.admit(&endpoint, &reference, "push,pull", user).await?;
-                let of = |error| Failure::of(&error);
-                client.auth(&reference, &user, RegistryOperation::Push).await.map_err(of)?;
-                let (layers, config, manifest) = (std::slice::from_ref(&layer), config.clone(), manifest.clone());
-                client.push(&reference, layers, config, &user, Some(manifest)).await.map_err(of)?;
-                Ok::<_, Failure>(user)
-            };
-            match pushed.await {
-                Ok(user) => {
-                    let found = client.fetch_manifest_digest(&reference, &user).await;
-                    return Ok(found.unwrap_or(named));
-                }
+        for user in registries.users(&source.endpoint, logins) {
+            match artifact.upload(&registries.visitor(&source, user, Purpose::Push)).await {
+                Ok(()) => return Ok(digest(&artifact.manifest)),
                 Err(Failure::Denied(why)) => _ = refused.get_or_insert(why),
                 Err(Failure::Missing(why) | Failure::Broken(why)) => return Err(failed(why)),
             }
         }
         Err(failed(format!("access denied: {}", refused.unwrap_or_default())))
     })
+}
+
+/// The server of a registry itself. An endpoint of the same name says whether it speaks TLS.
+fn own_endpoint(registries: &Registries, registry: &str) -> Endpoint {
+    let mut listed = registries.mirrors.get(registry).into_iter().flat_map(|mirror| &mirror.endpoints);
+    listed.find(|endpoint| endpoint.is_registry(registry)).cloned().unwrap_or_else(|| Endpoint::of_registry(registry))
+}
+
+/// The three documents of an artifact.
+struct Artifact {
+    config: Bytes,
+    layer: Bytes,
+    manifest: Bytes,
+}
+
+impl Artifact {
+    fn new(config: Bytes, layer: Bytes) -> Self {
+        let descriptor =
+            |kind: &str, blob: &[u8]| json!({"mediaType": kind, "digest": digest(blob), "size": blob.len()});
+        let manifest = json!({
+            "schemaVersion": 2,
+            "mediaType": MANIFEST,
+            "config": descriptor(CONFIG, &config),
+            "layers": [descriptor(LAYER, &layer)],
+        });
+        Self { config, layer, manifest: manifest.to_string().into() }
+    }
+
+    /// Uploads the blobs, and then the manifest that names them.
+    async fn upload(&self, visitor: &Visitor) -> Result<(), Failure> {
+        upload_blob(visitor, &self.layer).await?;
+        upload_blob(visitor, &self.config).await?;
+        let mut request = visitor.request(Method::PUT, "manifests", &visitor.source.reference.version)?;
+        request.headers.insert(CONTENT_TYPE, HeaderValue::from_static(MANIFEST));
+        request.body = self.manifest.clone();
+        visitor.send(request).await.map(drop)
+    }
+}
+
+/// Uploads a blob in one piece, unless the registry has it.
+async fn upload_blob(visitor: &Visitor, blob: &Bytes) -> Result<(), Failure> {
+    let digest = digest(blob);
+    // The response to HEAD explains no failure, so the next request reports it.
+    if visitor.send(visitor.request(Method::HEAD, "blobs", &digest)?).await.is_ok() {
+        return Ok(());
+    }
+    let mut url = visitor.send(visitor.request(Method::POST, "blobs/uploads", "")?).await?.location()?;
+    url.query_pairs_mut().append_pair("digest", &digest);
+    let mut request = Request::new(Method::PUT, url);
+    request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    request.body = blob.clone();
+    visitor.send(request).await.map(drop)
 }
 
 /// The artifact's config: the program's kind and requirements.

@@ -4,17 +4,18 @@
 //! token, which `docker login` keeps where users sign in elsewhere, is exchanged there for another (OAuth 2's refresh token). Each is good
 //! for one repository and a few minutes.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use coracle_outbound::{HttpError, Request, Response};
 use coracle_runtime::Login;
-use http::HeaderMap;
-use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
+use http::{HeaderMap, HeaderValue, Method};
 use http_auth::parser::ChallengeParser;
-use oci_client::Reference;
-use oci_client::secrets::RegistryAuth;
-use reqwest::{Certificate, Client, Url};
 use serde::Deserialize;
+use url::{Url, form_urlencoded};
 
-use super::error::{Failure, chain};
-use super::{CONNECT_TIMEOUT, Endpoint, PROGRESS_DEADLINE, Registries, USER_AGENT, provide_tls};
+use super::Endpoint;
+use super::error::Failure;
 
 /// The name that we have there.
 const CLIENT: &str = "coracle";
@@ -72,123 +73,69 @@ impl Realm {
         Err(Failure::Denied("it wants a password or an identity token to be sent without TLS".into()))
     }
 
-    /// A token for a user of the registry at an endpoint. It has the registry's scope, or else `scope`.
-    pub(super) async fn token(
-        mut self,
-        client: &Client,
-        endpoint: &Endpoint,
-        user: &RegistryAuth,
-        scope: String,
-    ) -> Result<String, Failure> {
-        if *user != RegistryAuth::Anonymous {
+    /// The request for a token, for a user of the registry at an endpoint. It asks for the registry's scopes and for `needed`.
+    pub(super) fn request(&self, endpoint: &Endpoint, login: Option<&Login>, needed: &str) -> Result<Request, Failure> {
+        if login.is_some() {
             self.check_tls(endpoint)?;
         }
-        let scope = self.scope.unwrap_or(scope);
-        let request = match user {
-            RegistryAuth::Basic(name, token) if name == Login::TOKEN_USER => {
-                let words = [
-                    ("grant_type", "refresh_token"),
-                    ("client_id", CLIENT),
-                    ("service", self.service.as_str()),
-                    ("scope", scope.as_str()),
-                    ("refresh_token", token.as_str()),
-                ];
-                let request = client.post(self.url).header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-                request.body(form(&words)?)
-            }
-            user => {
-                if !self.service.is_empty() {
-                    self.url.query_pairs_mut().append_pair("service", &self.service);
-                }
-                self.url.query_pairs_mut().append_pair("scope", &scope);
-                let request = client.get(self.url);
-                match user {
-                    RegistryAuth::Basic(name, password) => request.basic_auth(name, Some(password)),
-                    RegistryAuth::Anonymous | RegistryAuth::Bearer(_) => request,
-                }
-            }
-        };
-        let mut answer = request.send().await.map_err(broken)?;
-        if !answer.status().is_success() {
-            return Err(Failure::Denied(format!("unauthorized: no token was given ({})", answer.status())));
+        let mut scopes: Vec<&str> = self.scope.iter().flat_map(|scope| scope.split_whitespace()).collect();
+        if !scopes.contains(&needed) {
+            scopes.push(needed);
         }
-        let unreadable = || Failure::Broken("what it gives as a token cannot be read".into());
-        let mut text = Vec::new();
-        while let Some(piece) = answer.chunk().await.map_err(broken)? {
-            text.extend_from_slice(&piece);
-            if text.len() > ANSWER_MAX {
-                return Err(unreadable());
-            }
+        if let Some(token) = login.and_then(Login::identity_token) {
+            let mut request = Request::new(Method::POST, self.url.clone());
+            request.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+            let scopes = scopes.join(" ");
+            let words = [
+                ("grant_type", "refresh_token"),
+                ("client_id", CLIENT),
+                ("service", self.service.as_str()),
+                ("scope", scopes.as_str()),
+                ("refresh_token", token),
+            ];
+            request.body = form(&words).into();
+            return Ok(request);
         }
-        let Answer { token, access_token } = serde_json::from_slice(&text).map_err(|_| unreadable())?;
-        access_token.or(token).ok_or_else(unreadable)
+        let mut request = Request::new(Method::GET, self.url.clone());
+        if !self.service.is_empty() {
+            request.url.query_pairs_mut().append_pair("service", &self.service);
+        }
+        for scope in scopes {
+            request.url.query_pairs_mut().append_pair("scope", scope);
+        }
+        request.headers.extend(login.map(|login| (AUTHORIZATION, basic(login))));
+        Ok(request)
     }
 }
 
-impl Registries {
-    /// A user as the registry takes them: an identity token is exchanged for a token for this image and these actions (`pull`, `push,pull`).
-    ///
-    /// The registry client sends a password to any address that the registry names, so check that address first.
-    pub(super) async fn admit(
-        &self,
-        endpoint: &Endpoint,
-        image: &Reference,
-        actions: &str,
-        user: RegistryAuth,
-    ) -> Result<RegistryAuth, Failure> {
-        let RegistryAuth::Basic(name, _) = &user else { return Ok(user) };
-        let is_identity = name == Login::TOKEN_USER;
-        let client = self.http_client(endpoint)?;
-        let answer = client.get(format!("{}/v2/", root(endpoint, image))).send().await.map_err(broken)?;
-        match Wanted::of(answer.headers()) {
-            Some(Wanted::Token(realm)) if is_identity => {
-                realm.token(&client, endpoint, &user, scope(image, actions)).await.map(RegistryAuth::Bearer)
-            }
-            Some(Wanted::Token(realm)) => realm.check_tls(endpoint).map(|()| user),
-            Some(Wanted::Password) if is_identity => Err(Failure::Denied("it takes no identity tokens".into())),
-            // It may still want one for the image.
-            None if is_identity => Ok(RegistryAuth::Anonymous),
-            _ => Ok(user),
-        }
+/// The header `Authorization` with the token of a realm's response.
+pub(super) async fn bearer(response: Response) -> Result<HeaderValue, Failure> {
+    if !response.status.is_success() {
+        return Err(Failure::Denied(format!("unauthorized: no token was given ({})", response.status)));
     }
-
-    /// An HTTP client for one endpoint, for requests that the registry client lacks.
-    pub(super) fn http_client(&self, endpoint: &Endpoint) -> Result<Client, Failure> {
-        let settings = self.hosts.get(&endpoint.host).cloned().unwrap_or_default();
-        provide_tls();
-        let authorities: Result<Vec<_>, _> =
-            settings.authorities.iter().map(|der| Certificate::from_der(der)).collect();
-        Client::builder()
-            .danger_accept_invalid_certs(settings.skip_verify)
-            .tls_certs_merge(authorities.map_err(broken)?)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(PROGRESS_DEADLINE)
-            .user_agent(USER_AGENT)
-            .build()
-            .map_err(broken)
-    }
+    let unreadable = || Failure::Broken("what it gives as a token cannot be read".into());
+    let text = response.bytes(ANSWER_MAX).await.map_err(|error| match error {
+        HttpError::TooLarge(_) => unreadable(),
+        error => error.into(),
+    })?;
+    let Answer { token, access_token } = serde_json::from_slice(&text).map_err(|_| unreadable())?;
+    let token = access_token.filter(|token| !token.is_empty()).or(token).ok_or_else(unreadable)?;
+    let mut value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| unreadable())?;
+    value.set_sensitive(true);
+    Ok(value)
 }
 
-/// Where a registry is asked.
-pub(super) fn root(endpoint: &Endpoint, image: &Reference) -> String {
-    let scheme = if endpoint.http { "http" } else { "https" };
-    format!("{scheme}://{}", image.resolve_registry())
+/// The header `Authorization` with a name and a password.
+pub(super) fn basic(login: &Login) -> HeaderValue {
+    let encoded = STANDARD.encode(format!("{}:{}", login.username, login.password));
+    let mut value = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64 is valid in a header");
+    value.set_sensitive(true);
+    value
 }
 
-/// The scope of a token.
-pub(super) fn scope(image: &Reference, actions: &str) -> String {
-    format!("repository:{}:{actions}", image.repository())
-}
-
-pub(super) fn broken(error: reqwest::Error) -> Failure {
-    // A URL may hold a secret.
-    Failure::Broken(chain(&error.without_url()))
-}
-
-/// Words as a form sends them, which is how addresses write their queries.
-fn form(words: &[(&str, &str)]) -> Result<String, Failure> {
-    let url = Url::parse_with_params("form://words", words).map_err(|error| Failure::Broken(error.to_string()))?;
-    Ok(url.query().unwrap_or_default().to_owned())
+/// Words as a form sends them.
+fn form(words: &[(&str, &str)]) -> String {
+    form_urlencoded::Serializer::new(String::new()).extend_pairs(words).finish()
 }
 
 #[cfg(test)]
@@ -213,7 +160,7 @@ mod tests {
     #[test]
     fn a_secret_is_sent_without_tls_only_where_the_registry_itself_is_asked_so() {
         let realm = |url: &str| Realm { url: url.parse().unwrap(), service: String::new(), scope: None };
-        let endpoint = |http| Endpoint { http, host: "registry.example.com".into() };
+        let endpoint = |http| Endpoint { http, ..Endpoint::of_registry("registry.example.com") };
         assert!(realm("http://auth.example.com/token").check_tls(&endpoint(false)).is_err());
         assert!(realm("https://auth.example.com/token").check_tls(&endpoint(false)).is_ok());
         assert!(realm("http://auth.example.com/token").check_tls(&endpoint(true)).is_ok());
@@ -221,7 +168,7 @@ mod tests {
 
     #[test]
     fn words_of_a_form_are_escaped() {
-        let form = form(&[("scope", "repository:a/b:pull"), ("refresh_token", "x&y=z+")]).unwrap();
+        let form = form(&[("scope", "repository:a/b:pull"), ("refresh_token", "x&y=z+")]);
         assert_eq!(form, "scope=repository%3Aa%2Fb%3Apull&refresh_token=x%26y%3Dz%2B");
     }
 }

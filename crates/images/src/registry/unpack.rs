@@ -7,11 +7,11 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek as _};
 use std::path::{Component, Path, PathBuf};
 
-use oci_client::manifest::OciDescriptor;
 use tar::{Archive, Entry, EntryType};
 use tempfile::{NamedTempFile, TempDir};
 
 use super::layer::decompressed;
+use super::manifest::OciDescriptor;
 use crate::digest::digest_of;
 use crate::files::content_name;
 

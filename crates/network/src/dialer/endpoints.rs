@@ -10,7 +10,6 @@ use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_store::View;
 use serde::Deserialize;
 
-use super::guests::is_reachable;
 use super::{PodPort, Protocol, ServicePort, Via, WhileEnding};
 use crate::DataPlane;
 use crate::dns::names::dash;
@@ -261,7 +260,7 @@ impl SliceEndpoint {
     fn at(&self, port: u16) -> Option<Endpoint> {
         let address: IpAddr = self.addresses.first()?.parse().ok()?;
         // A mapped address may be the machine's own loopback. The Dialer does not rely on validation to keep it out.
-        if address != address.to_canonical() && !is_reachable(address) {
+        if address != address.to_canonical() && coracle_outbound::is_restricted(address) {
             return None;
         }
         let target = self.target_ref.as_ref().filter(|target| target.kind == "Pod" && !target.uid.is_empty());

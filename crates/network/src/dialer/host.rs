@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle_outbound::Scheme;
 use coracle_runtime::{ByteStream, Destination, OpenError};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
@@ -50,7 +51,7 @@ pub fn dial_from_host<'a>(
             }
             // An ExternalName led to another name.
             Name::Outside(name) if !name.eq_ignore_ascii_case(to.host.trim_end_matches('.')) => {
-                return super::outside(plane, &End::Node, &name, port).await;
+                return Ok(super::dial_outside(plane, &End::Node, &name, port, Scheme::Tcp).await?);
             }
             Name::Outside(_) | Name::Unknown => return super::dial_pod(plane, &named_pod(&view, to)?).await,
         };

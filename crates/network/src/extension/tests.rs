@@ -92,7 +92,7 @@ async fn fetch(client: &Client, server: &Server, path: &str, bytes_max: usize) -
 
 #[tokio::test]
 async fn a_server_needs_a_valid_certificate_for_its_name_from_the_bundle() {
-    let client = Client::new(provider());
+    let client = Client::default();
     for is_self_signed in [false, true] {
         let (good, other) =
             (serve("127.0.0.1", 3000, is_self_signed).await, serve("other", 3000, is_self_signed).await);
@@ -113,7 +113,7 @@ async fn a_server_needs_a_valid_certificate_for_its_name_from_the_bundle() {
 
 #[tokio::test]
 async fn a_connection_is_used_again_until_the_server_closes_it_and_an_answer_is_bounded() {
-    let (client, server) = (Client::new(provider()), serve("127.0.0.1", 3000, false).await);
+    let (client, server) = (Client::default(), serve("127.0.0.1", 3000, false).await);
     for (path, connection) in [("/", "1"), ("/close", "1"), ("/", "2")] {
         assert_eq!(fetch(&client, &server, path, 9).await, connection);
     }
@@ -122,7 +122,7 @@ async fn a_connection_is_used_again_until_the_server_closes_it_and_an_answer_is_
 
 #[tokio::test]
 async fn an_aggregated_server_hears_the_user_from_the_proxy_alone_and_may_not_redirect() {
-    let (client, server) = (Client::new(provider()), serve("127.0.0.1", 3000, false).await);
+    let (client, server) = (Client::default(), serve("127.0.0.1", 3000, false).await);
     let extra = [("a.io/b".to_owned(), vec!["c".to_owned()])].into();
     let user = UserInfo { name: "jane".into(), groups: vec!["team".into()], extra, ..UserInfo::default() };
     let ask = async |path: &str| {

@@ -39,7 +39,7 @@ async fn call(
 ) -> Result<bool, HttpConnectError> {
     let pod =
         json!({"kind": "Pod", "metadata": {"namespace": "shop", "name": "a", "uid": "a", "annotations": annotations}});
-    let config = config(&provider(), &view_of(&[objects, &[pod]].concat()), &"a".into());
+    let config = config(&view_of(&[objects, &[pod]].concat()), &"a".into());
     let config = config.map_err(HttpConnectError::Configuration)?;
     let (certificate, key) = issue(authority, "api.example.com");
     let mut roots = rustls::RootCertStore::empty();

@@ -11,7 +11,7 @@ use rustls::sign::CertifiedKey;
 
 use super::IngressTls;
 use super::routes::Routes;
-use crate::trust::certified_key;
+use crate::secrets::certified_key;
 
 /// The certificates by host, as `find` knows hosts.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl Certificates {
         Arc::clone(&self.provider)
     }
 
-    /// Reads those that the rules name; gives the Secrets that hold none, and why.
+    /// Reads those that the rules name; gives the Secrets that cannot be served, and why.
     pub(super) fn follow(&self, view: &View, routes: &Routes) -> Vec<(ObjectKey, String)> {
         let mut state = self.state.write().expect("nothing panics while it holds the lock");
         let before = std::mem::take(&mut *state);
@@ -50,10 +50,10 @@ impl Certificates {
             let known = known.filter(|(revision, _)| *revision == object.revision());
             let (revision, key) = match known {
                 Some(known) => known.clone(),
-                None => match certified_key(&object.value(None), &self.provider) {
+                None => match certified_key(&object.value(None)) {
                     Ok(key) => (object.revision(), Some(Arc::new(key))),
                     Err(why) => {
-                        wrong.push((secret.clone(), why));
+                        wrong.push((secret.clone(), why.to_string()));
                         (object.revision(), None)
                     }
                 },
@@ -177,7 +177,8 @@ mod tests {
             let (near, far) = crate::testing::duplex(1 << 16);
             let far = tokio_util::compat::FuturesAsyncReadCompatExt::compat(far);
             let accepting = tokio_rustls::TlsAcceptor::from(Arc::new(server)).accept(far);
-            let connecting = coracle_probe::secure(near, "shop.example".try_into().unwrap());
+            let probe = coracle_outbound::TlsClient::unverified();
+            let connecting = probe.connect("shop.example", tokio_util::compat::FuturesAsyncReadCompatExt::compat(near));
             let (client, _server) = tokio::join!(connecting, accepting);
             assert_eq!(client.unwrap().get_ref().1.peer_certificates().unwrap(), expected.cert);
         }

@@ -303,7 +303,7 @@ impl Routes {
         }
     }
 
-    /// Blames the Ingresses whose Secrets hold no certificate, and those that ask for TLS where the member has no port for it.
+    /// Blames the Ingresses whose Secrets cannot be served, and those that ask for TLS where the member has no port for it.
     pub(crate) fn blame(&mut self, view: &View, unreadable: &BTreeMap<ObjectKey, String>, serves_https: bool) {
         for key in &self.ingresses {
             let Some(ingress) = view.typed::<Ingress>(key) else { continue };
@@ -313,8 +313,7 @@ impl Routes {
             }
             for name in ingress.spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_deref()) {
                 if let Some(why) = unreadable.get(&ObjectKey::new(SECRETS, &key.namespace, name)) {
-                    let message =
-                        format!("Secret {name:?} holds no certificate: {why}; the default certificate is used");
+                    let message = format!("Secret {name:?} cannot be served: {why}; the default certificate is used");
                     self.faults.insert(fault(view, key, "SecretInvalid", message));
                 }
             }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody as _};
 use coracle_api::resources::{PODS, SERVICES};
 use coracle_api::{ObjectKey, Reason, Status};
+use coracle_outbound::TlsClient;
 use coracle_runtime::ByteStream;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
@@ -18,7 +19,6 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, split as split_stream};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
@@ -162,9 +162,10 @@ fn with_slash(uri: &Uri) -> Response<Body> {
 
 /// TLS with the target. Kubernetes connects to an address, so it tells no name.
 async fn secure(stream: ByteStream) -> Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static, Status> {
-    let nameless = ServerName::IpAddress(IpAddr::V4(Ipv4Addr::UNSPECIFIED).into());
-    match tokio::time::timeout(HANDSHAKE_WAIT, coracle_probe::secure(stream, nameless)).await {
-        Ok(secured) => secured.map_err(|why| unreachable(&why)),
+    let nameless = Ipv4Addr::UNSPECIFIED.to_string();
+    let tls = TlsClient::unverified();
+    match tokio::time::timeout(HANDSHAKE_WAIT, tls.connect(&nameless, stream.compat())).await {
+        Ok(secured) => secured.map_err(|why| unreachable(&why.to_string())),
         Err(_) => Err(unreachable("net/http: TLS handshake timeout")),
     }
 }

@@ -1,0 +1,112 @@
+//! The servers of registries and mirrors, as `registries.yaml` writes them.
+
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use url::Url;
+
+/// Where a registry's API begins.
+const DEFAULT_PATH: &str = "/v2";
+/// The name of Docker Hub in the names of images.
+const DOCKER_HUB: &str = "docker.io";
+/// The server behind that name.
+const DOCKER_HUB_SERVER: &str = "registry-1.docker.io";
+
+/// A server that a pull tries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// Whether by plain HTTP.
+    pub http: bool,
+    /// Host and port.
+    pub host: String,
+    /// The path before the repository's name, without a slash at its end. It is `/v2`, except at servers with several registries.
+    pub path: String,
+}
+
+/// An endpoint is malformed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("an endpoint has the form [http:// or https://]HOST[:PORT][/PATH]")]
+pub struct EndpointError;
+
+impl Endpoint {
+    /// The registry in an image's name.
+    pub(super) fn of_registry(registry: &str) -> Self {
+        Self { http: is_loopback(registry), host: registry.to_owned(), path: DEFAULT_PATH.to_owned() }
+    }
+
+    /// Whether this is the registry itself, and no mirror of it.
+    pub(super) fn is_registry(&self, registry: &str) -> bool {
+        self.host == registry && self.path == DEFAULT_PATH
+    }
+
+    /// The host and the port to connect to.
+    pub(super) fn server(&self) -> &str {
+        if self.host == DOCKER_HUB { DOCKER_HUB_SERVER } else { &self.host }
+    }
+
+    /// The URL before the repository's name.
+    pub(super) fn root(&self) -> String {
+        let scheme = if self.http { "http" } else { "https" };
+        format!("{scheme}://{}{}", self.server(), self.path)
+    }
+}
+
+/// The rules are k3s'. A path replaces `/v2`. Without a scheme, only the loopback with a port other than 443 gets plain HTTP.
+impl FromStr for Endpoint {
+    type Err = EndpointError;
+
+    fn from_str(text: &str) -> Result<Self, EndpointError> {
+        let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
+        let (host, path) = rest.trim_end_matches('/').split_once('/').unwrap_or((rest.trim_end_matches('/'), "v2"));
+        let http = match scheme {
+            "http" => true,
+            "https" => false,
+            "" => is_loopback(host) && split_port(host).is_some_and(|(_, port)| port != "443"),
+            _ => return Err(EndpointError),
+        };
+        let host = if host == DOCKER_HUB_SERVER { DOCKER_HUB } else { host };
+        let endpoint = Self { http, host: host.to_owned(), path: format!("/{path}") };
+        // A password belongs under `configs`, where no message repeats it.
+        if host.is_empty() || host.contains('@') || rest.contains(['?', '#']) || Url::parse(&endpoint.root()).is_err() {
+            return Err(EndpointError);
+        }
+        Ok(endpoint)
+    }
+}
+
+fn split_port(host: &str) -> Option<(&str, &str)> {
+    host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+/// Whether a registry is on this machine, which rules out eavesdropping.
+fn is_loopback(registry: &str) -> bool {
+    let name = split_port(registry).map_or(registry, |(name, _)| name);
+    let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
+    name == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_mean_what_they_mean_to_k3s() {
+        for (text, root) in [
+            ("nas:5000", "https://nas:5000/v2"),
+            ("http://nas/", "http://nas/v2"),
+            ("https://nas/v2/", "https://nas/v2"),
+            ("https://nas/v2/cache", "https://nas/v2/cache"),
+            ("nas/api/docker/", "https://nas/api/docker"),
+            ("localhost:5000", "http://localhost:5000/v2"),
+            ("[::1]:5000", "http://[::1]:5000/v2"),
+            ("localhost:443", "https://localhost:443/v2"),
+            ("localhost", "https://localhost/v2"),
+            ("docker.io", "https://registry-1.docker.io/v2"),
+        ] {
+            assert_eq!(text.parse::<Endpoint>().unwrap().root(), root);
+        }
+        for text in ["", "https://", "/v2", "ftp://nas", "nas:port", "nas/a?b", "me:secret@nas"] {
+            assert_eq!(text.parse::<Endpoint>(), Err(EndpointError), "{text}");
+        }
+    }
+}

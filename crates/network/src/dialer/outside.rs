@@ -1,0 +1,95 @@
+//! Connections to named servers outside the cluster. `coracle_outbound` makes them; this module adds the cluster's policies.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use coracle_api::Uid;
+use coracle_outbound::{ConnectError, Reach, Route, Scheme};
+use coracle_runtime::{ByteStream, Destination, OpenError};
+use coracle_store::View;
+use tokio_util::compat::TokioAsyncReadCompatExt as _;
+
+use super::names::Name;
+use super::{End, Meant, Protocol, ServicePort, dial_meant, endpoints, meaning, permit, pod_with};
+use crate::DataPlane;
+
+/// Why there is no connection to a server outside.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OutsideError {
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// A NetworkPolicy forbids it.
+    #[error(transparent)]
+    Policy(OpenError),
+}
+
+impl From<OutsideError> for OpenError {
+    fn from(error: OutsideError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// The name or the address of a guest's destination, if that is outside the cluster.
+///
+/// An entry of the pod's hosts file does not count: no proxy knows it, so the Dialer connects to its address.
+pub(crate) fn outside_host(plane: &DataPlane, from: &Uid, to: &Destination) -> Option<String> {
+    let view = plane.view();
+    match meaning(&view, from, &to.host) {
+        Name::Outside(name) => Some(name),
+        Name::Address(address) if to.host.parse::<IpAddr>().is_ok() => {
+            let is_inside = address.is_loopback()
+                || is_of_cluster(plane, &view, address)
+                || endpoints::service_outside(plane, &view, address, to.port, Protocol::Tcp).is_some();
+            (!is_inside).then(|| address.to_string())
+        }
+        _ => None,
+    }
+}
+
+/// Whether an address is that of a pod or a Service, or is reserved for them.
+fn is_of_cluster(plane: &DataPlane, view: &View, address: IpAddr) -> bool {
+    plane.is_in_cluster(address)
+        || endpoints::service_at(view, address).is_some()
+        || plane.pods.pod_at(address).or_else(|| pod_with(view, address)).is_some()
+}
+
+/// A connection to a server that a tenant has named.
+pub(crate) async fn dial_outside(
+    plane: &DataPlane,
+    from: &End,
+    host: &str,
+    port: u16,
+    scheme: Scheme,
+) -> Result<ByteStream, OutsideError> {
+    let route = Route::resolve(host, port, scheme, Reach::Tenant).await?;
+    let route = route.restrict(|address| permit(plane, from, &End::Address(address), port, Protocol::Tcp));
+    let stream = route.map_err(OutsideError::Policy)?.connect().await?;
+    Ok(Box::pin(stream.compat()))
+}
+
+/// A connection of the API server to the host of a URL. An administrator has named it, so it may be on the machine's loopback.
+pub(crate) async fn dial_host(plane: &Arc<DataPlane>, host: &str, port: u16) -> Result<ByteStream, OpenError> {
+    let route = Route::resolve(host, port, Scheme::Https, Reach::Administrator).await.map_err(OutsideError::from)?;
+    let mut refusal = None;
+    for meant in inside(plane, route.addresses()) {
+        match dial_meant(plane, &meant).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => refusal = Some(error),
+        }
+    }
+    if let Some(refusal) = refusal {
+        return Err(refusal);
+    }
+    let stream = route.connect().await.map_err(OutsideError::from)?;
+    Ok(Box::pin(stream.compat()))
+}
+
+/// The pods and Services among a name's addresses. The machine may have no route to them.
+fn inside(plane: &DataPlane, addresses: &[SocketAddr]) -> Vec<Meant> {
+    let view = plane.view();
+    let meant = |address: &SocketAddr| match endpoints::service_at(&view, address.ip()) {
+        Some(service) => Meant::Service(ServicePort::for_api_server(service, address.port())),
+        None => Meant::Address(*address, End::Node),
+    };
+    addresses.iter().filter(|address| is_of_cluster(plane, &view, address.ip())).map(meant).collect()
+}

@@ -1,0 +1,146 @@
+//! The TLS settings of clients: whom they trust, and which certificate they show.
+
+mod error;
+mod identity;
+mod verifier;
+
+use std::sync::{Arc, LazyLock};
+
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, NamedGroup, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+pub use error::HandshakeError;
+pub use identity::{IdentityError, Pem, certified_key};
+use verifier::Verifier;
+
+/// The machine's CAs, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`. They are read at their first use.
+static MACHINE: LazyLock<Arc<Authorities>> =
+    LazyLock::new(|| Authorities::of(rustls_native_certs::load_native_certs().certs));
+
+/// The provider of ciphers. As a client it offers X25519 first, because the library's first choice, secp384r1, is far slower.
+#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
+pub fn provider() -> Arc<CryptoProvider> {
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
+    Arc::new(provider)
+}
+
+/// A bundle has no usable certificate. The text is Kubernetes' own.
+#[derive(Debug, thiserror::Error)]
+#[error("unable to load root certificates: unable to parse bytes as PEM block")]
+pub struct BundleError;
+
+/// A set of trusted certificates.
+#[derive(Debug)]
+pub struct Authorities {
+    certificates: Vec<CertificateDer<'static>>,
+    roots: RootCertStore,
+}
+
+impl Authorities {
+    fn of(certificates: Vec<CertificateDer<'static>>) -> Arc<Self> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates.iter().cloned());
+        Arc::new(Self { certificates, roots })
+    }
+
+    /// The machine's CAs.
+    pub fn of_machine() -> Arc<Self> {
+        Arc::clone(&MACHINE)
+    }
+
+    /// The certificates of a PEM bundle, up to the first malformed block.
+    ///
+    /// # Errors
+    ///
+    /// When there is no usable certificate.
+    pub fn of_pem(bundle: &[u8]) -> Result<Arc<Self>, BundleError> {
+        let found = Self::of(CertificateDer::pem_slice_iter(bundle).map_while(Result::ok).collect());
+        if found.roots.is_empty() { Err(BundleError) } else { Ok(found) }
+    }
+}
+
+/// The servers that a client accepts.
+#[derive(Clone, Debug)]
+pub enum Trust {
+    /// Those whose certificate is in one of these sets or is signed by one of them, is valid now, and has the server's name.
+    Authorities(Vec<Arc<Authorities>>),
+    /// Every server that has the key of its certificate.
+    Any,
+}
+
+impl Trust {
+    /// The servers that the machine trusts.
+    pub fn machine() -> Self {
+        Self::Authorities(vec![Authorities::of_machine()])
+    }
+}
+
+/// The application protocols that a client offers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Alpn {
+    /// No offer.
+    None,
+    /// HTTP/1.1.
+    Http1,
+    /// HTTP/2, and else HTTP/1.1.
+    Http2OrHttp1,
+}
+
+/// The TLS settings of a client.
+#[derive(Clone, Debug)]
+pub struct TlsClient {
+    /// The servers that it accepts.
+    pub trust: Trust,
+    /// The certificate that it shows to a server that asks for one.
+    pub identity: Option<Arc<CertifiedKey>>,
+    /// The protocols that it offers.
+    pub alpn: Alpn,
+}
+
+impl TlsClient {
+    /// A client that accepts every certificate, as the kubelet's probes do.
+    pub fn unverified() -> Self {
+        Self { trust: Trust::Any, identity: None, alpn: Alpn::None }
+    }
+
+    /// The settings as rustls takes them.
+    pub fn config(&self) -> ClientConfig {
+        let provider = provider();
+        let verifier = Verifier { trust: self.trust.clone(), algorithms: provider.signature_verification_algorithms };
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .expect("ring has ciphers for TLS 1.2 and 1.3")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let mut config = match self.identity.clone() {
+            Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+            None => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols = match self.alpn {
+            Alpn::None => Vec::new(),
+            Alpn::Http1 => vec![b"http/1.1".to_vec()],
+            Alpn::Http2OrHttp1 => vec![b"h2".to_vec(), b"http/1.1".to_vec()],
+        };
+        config
+    }
+
+    /// Does the handshake with a server of this DNS name or IP address. The caller limits the time.
+    ///
+    /// # Errors
+    ///
+    /// When the server is not trusted, or the two sides have no protocol or algorithm in common.
+    pub async fn connect<S>(&self, host: &str, stream: S) -> Result<TlsStream<S>, HandshakeError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let name = ServerName::try_from(host.to_owned()).map_err(|_| HandshakeError::Name(host.to_owned()))?;
+        TlsConnector::from(Arc::new(self.config())).connect(name, stream).await.map_err(HandshakeError::from)
+    }
+}
