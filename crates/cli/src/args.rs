@@ -252,6 +252,9 @@ pub(crate) struct Network {
     /// Ask this resolver for names outside the cluster instead of the machine's own; may be given several times
     #[arg(long, value_name = "ADDR:PORT")]
     pub(crate) dns_upstream: Vec<SocketAddr>,
+    /// Add a DNS name or an address to the API's certificate, besides the host name and the machine's addresses; may be given several times
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub(crate) tls_san: Vec<String>,
 }
 
 fn range(text: &str) -> Result<(Ipv4Addr, u8), String> {

@@ -72,6 +72,7 @@ pub struct ClusterBuilder {
     pub(crate) key_dir: Option<PathBuf>,
     pub(crate) protected_paths: Vec<PathBuf>,
     pub(crate) listen: Option<SocketAddr>,
+    pub(crate) tls_sans: Vec<String>,
     pub(crate) clock: ClusterClock,
     pub(crate) seed: Option<u64>,
     /// The manifests of [`Self::crd`], or the reason why one does not serialise.
@@ -463,6 +464,16 @@ impl ClusterBuilder {
     #[must_use]
     pub fn dns_address(mut self, address: SocketAddr) -> Self {
         self.dns_address = Some(address);
+        self
+    }
+
+    /// Adds a DNS name, `*.DOMAIN` or an IP address to the API server's certificate, such as that of a router or a load balancer.
+    ///
+    /// The certificate always has the member's name, the host name and the machine's addresses. Each start makes a new one, so give the
+    /// names at each start. The start fails if a name is malformed.
+    #[must_use]
+    pub fn tls_san(mut self, name: impl Into<String>) -> Self {
+        self.tls_sans.push(name.into());
         self
     }
 

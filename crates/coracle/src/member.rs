@@ -441,6 +441,7 @@ impl Member {
             self.id,
             address,
             server.api.options.ranges.service_network,
+            &crate::presence::further_names(&process.name_of(self.id), &process.settings.tls_sans),
         )?;
         let _ = server.origin.certificate.set(Arc::clone(&presence.certificate));
         let stand_in =

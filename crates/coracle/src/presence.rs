@@ -41,6 +41,16 @@ fn names(addresses: &[IpAddr], listening: SocketAddr, service: IpAddr) -> Vec<Ip
     names
 }
 
+/// The names in the API server's certificate by which people reach a member: its own, its machine's, and the administrator's.
+pub(crate) fn further_names(member: &str, given: &[String]) -> Vec<rcgen::SanType> {
+    let host = coracle_os::machine::names().host;
+    // Routers and Tailscale resolve a host name without its domain.
+    let short = host.split('.').next().unwrap_or_default();
+    let names = [member, host.as_str(), short].into_iter().chain(given.iter().map(String::as_str));
+    // The start has refused a malformed name of the administrator. A host name may be any text, and is then left out.
+    names.filter_map(crate::tls::alternative_name).collect()
+}
+
 /// The addresses that others reach a listening socket by, the likeliest first.
 fn addresses(listening: IpAddr) -> Vec<IpAddr> {
     if !listening.is_unspecified() {

@@ -246,6 +246,11 @@ fn check(options: &ClusterBuilder) -> Result<(), Error> {
     if let Some(name) = options.name.as_deref().filter(|name| !coracle_api::selector::is_dns_subdomain(name)) {
         return invalid(&format!("{name:?} cannot be the name of a node: lower case letters, digits, '-' and '.'"));
     }
+    if let Some(name) = options.tls_sans.iter().find(|name| crate::tls::alternative_name(name).is_none()) {
+        return invalid(&format!(
+            "{name:?} cannot be in the API server's certificate: it is neither a DNS name nor an IP address"
+        ));
+    }
     let members = options.members_or_one();
     if options.join.is_some() && (options.data_dir.is_none() || options.listen.is_none() || members != 1) {
         return invalid("a join needs exactly one member, a data directory and a listening address");

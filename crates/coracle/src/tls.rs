@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_api::{Revision, UserInfo};
 use coracle_base::Timestamp;
+pub(crate) use coracle_outbound::provider;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
@@ -15,7 +16,7 @@ use rcgen::{
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer};
 use rustls::server::{ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{NamedGroup, RootCertStore};
@@ -179,23 +180,24 @@ pub(crate) struct ServerCertificate(Mutex<Shown>);
 #[derive(Debug)]
 struct Shown {
     authority: Authority,
+    names: Vec<SanType>,
     addresses: Vec<IpAddr>,
     certificate: Arc<CertifiedKey>,
     config: Arc<rustls::ServerConfig>,
 }
 
 impl Shown {
-    fn new(authority: Authority, addresses: &[IpAddr]) -> Result<Self, Error> {
-        let certificate = Arc::new(server_certificate(&authority, addresses)?);
+    fn new(authority: Authority, names: &[SanType], addresses: &[IpAddr]) -> Result<Self, Error> {
+        let certificate = Arc::new(server_certificate(&authority, names, addresses)?);
         let config = server_config(authority.roots()?, Arc::new(SingleCertAndKey::from(Arc::clone(&certificate))))?;
-        Ok(Self { authority, addresses: addresses.to_vec(), certificate, config })
+        Ok(Self { authority, names: names.to_vec(), addresses: addresses.to_vec(), certificate, config })
     }
 }
 
 impl ServerCertificate {
-    /// A certificate for the API server's names and these addresses.
-    pub(crate) fn new(authority: Authority, addresses: &[IpAddr]) -> Result<Arc<Self>, Error> {
-        Ok(Arc::new(Self(Mutex::new(Shown::new(authority, addresses)?))))
+    /// A certificate for the names of every API server, these further names, and the machine's present addresses.
+    pub(crate) fn new(authority: Authority, names: &[SanType], addresses: &[IpAddr]) -> Result<Arc<Self>, Error> {
+        Ok(Arc::new(Self(Mutex::new(Shown::new(authority, names, addresses)?))))
     }
 
     /// When the present one ends.
@@ -211,7 +213,7 @@ impl ServerCertificate {
     /// Shows a new one from now on.
     pub(crate) fn renew(&self, addresses: &[IpAddr]) -> Result<(), Error> {
         let mut shown = self.0.lock().expect(UNBROKEN);
-        *shown = Shown::new(shown.authority.clone(), addresses)?;
+        *shown = Shown::new(shown.authority.clone(), &shown.names, addresses)?;
         Ok(())
     }
 
@@ -219,7 +221,7 @@ impl ServerCertificate {
     pub(crate) fn config(&self, authority: &Authority) -> Result<Arc<rustls::ServerConfig>, Error> {
         let mut shown = self.0.lock().expect(UNBROKEN);
         if shown.authority.certificate != authority.certificate {
-            *shown = Shown::new(authority.clone(), &shown.addresses)?;
+            *shown = Shown::new(authority.clone(), &shown.names, &shown.addresses)?;
         }
         Ok(Arc::clone(&shown.config))
     }
@@ -271,7 +273,17 @@ pub(crate) fn is_due(certificate: &CertifiedKey, now: Timestamp) -> bool {
     certificate.cert.first().and_then(|der| end_of(der)).is_none_or(|end| end.saturating_since(now) < RENEW_BEFORE)
 }
 
-fn server_certificate(authority: &Authority, addresses: &[IpAddr]) -> Result<CertifiedKey, Error> {
+/// An IP address, a DNS name or `*.DOMAIN` as a name in a certificate. `None` for any other text.
+pub(crate) fn alternative_name(text: &str) -> Option<SanType> {
+    if let Ok(address) = text.parse() {
+        return Some(SanType::IpAddress(address));
+    }
+    let name = text.trim_end_matches('.').to_ascii_lowercase();
+    DnsName::try_from(name.strip_prefix("*.").unwrap_or(&name)).ok()?;
+    name.try_into().ok().map(SanType::DnsName)
+}
+
+fn server_certificate(authority: &Authority, names: &[SanType], addresses: &[IpAddr]) -> Result<CertifiedKey, Error> {
     let key = new_key()?;
     let mut params = CertificateParams::default();
     params.distinguished_name = name("coracle-apiserver", None);
@@ -280,6 +292,11 @@ fn server_certificate(authority: &Authority, addresses: &[IpAddr]) -> Result<Cer
         params.subject_alt_names.push(SanType::DnsName(dns.try_into().map_err(Error::certificate)?));
     }
     params.subject_alt_names.extend(addresses.iter().map(|address| SanType::IpAddress(*address)));
+    for name in names {
+        if !params.subject_alt_names.contains(name) {
+            params.subject_alt_names.push(name.clone());
+        }
+    }
     let mut signed = authority.sign_own(&key, params, CERTIFICATE_DAYS)?;
     for link in &authority.links {
         signed.cert.push(CertificateDer::from_pem_slice(link.as_bytes()).map_err(|e| Error::tls(&e))?);
@@ -300,14 +317,6 @@ pub(crate) fn self_signed(host: &str) -> Result<CertifiedKey, Error> {
 /// is another one, and has changed before.
 pub(crate) fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::certificate)
-}
-
-/// The provider of ciphers. As a client it offers X25519 first, because the library's first choice, secp384r1, is far slower.
-#[expect(deprecated, reason = "ring stays the provider: see docs/design/dependencies.md")]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
-    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
-    Arc::new(provider)
 }
 
 /// The provider for servers, without secp384r1. A rustls server picks that group whenever both sides have it, even at the cost of
@@ -432,7 +441,7 @@ pub(crate) mod tests {
         let authority = Authority::generate("coracle-ca").unwrap();
         let client = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
         let client = client.with_root_certificates(authority.roots().unwrap()).with_no_client_auth();
-        let server = ServerCertificate::new(authority.clone(), &[]).unwrap().config(&authority).unwrap();
+        let server = ServerCertificate::new(authority.clone(), &[], &[]).unwrap().config(&authority).unwrap();
         let agreed = handshake(Arc::new(client), "localhost".try_into().unwrap(), server).await;
         assert_eq!(agreed, (NamedGroup::X25519, HandshakeKind::Full));
     }
@@ -444,7 +453,7 @@ pub(crate) mod tests {
             authorities.push(authorities[number].successor(&format!("ca-{}", number + 1)).unwrap());
         }
         let (certificate, newest) =
-            (ServerCertificate::new(authorities[0].clone(), &[]).unwrap(), &authorities[LINKS_MAX + 1]);
+            (ServerCertificate::new(authorities[0].clone(), &[], &[]).unwrap(), &authorities[LINKS_MAX + 1]);
         assert_eq!(newest.links.len(), LINKS_MAX);
         for trusted in &authorities[1..] {
             let client = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
@@ -490,7 +499,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_servers_certificate_is_due_after_a_month_of_the_wall_clock() {
-        let certificate = ServerCertificate::new(Authority::generate("coracle-ca").unwrap(), &[]).unwrap();
+        let certificate = ServerCertificate::new(Authority::generate("coracle-ca").unwrap(), &[], &[]).unwrap();
         let after = |days: u64| crate::clock::Clock::system().now().wall + Duration::from_hours(24 * days);
         assert_eq!([29, 31].map(|days| certificate.is_due(after(days))), [false, true]);
     }

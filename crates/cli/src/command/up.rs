@@ -238,6 +238,9 @@ async fn start(
     for resolver in &up.network.dns_upstream {
         builder = builder.dns_upstream(*resolver);
     }
+    for name in &up.network.tls_san {
+        builder = builder.tls_san(name);
+    }
     if let Some(options) = audit(&up.audit)? {
         builder = builder.audit(options);
     }

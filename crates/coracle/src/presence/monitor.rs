@@ -11,6 +11,7 @@ use coracle_engine::MemberRecord;
 use coracle_engine::worker::Call;
 use coracle_raft::MemberId;
 use coracle_store::View;
+use rcgen::SanType;
 use tokio::sync::watch;
 
 use super::{addresses, names, told};
@@ -37,7 +38,7 @@ pub(crate) struct Presence {
 }
 
 impl Presence {
-    /// A member that listens at an address.
+    /// A member that listens at an address. Its certificate has `further_names` besides its addresses.
     pub(crate) fn new(
         authority: Authority,
         network: Option<Arc<Network>>,
@@ -45,10 +46,11 @@ impl Presence {
         id: MemberId,
         listening: SocketAddr,
         service_network: Ipv4Addr,
+        further_names: &[SanType],
     ) -> Result<Self, Error> {
         let service = IpAddr::V4(Ipv4Addr::from(u32::from(service_network) + 1));
         let addresses = addresses(listening.ip());
-        let certificate = ServerCertificate::new(authority, &names(&addresses, listening, service))?;
+        let certificate = ServerCertificate::new(authority, further_names, &names(&addresses, listening, service))?;
         Ok(Self { id, listening, service, addresses, certificate, network, member_file })
     }
 
