@@ -6,6 +6,7 @@
 mod check;
 mod compare;
 mod field_set;
+mod kubectl;
 mod last_applied;
 mod managed_fields;
 mod merge;
@@ -20,6 +21,7 @@ use std::collections::BTreeMap;
 use coracle_base::Timestamp;
 use serde_json::Value;
 
+use self::kubectl::Handover;
 use self::managed_fields::{
     Changes, Entry, Identity, Managed, compare_owned, reset_fields, synthetic, take_managed_fields, without_unowned,
 };
@@ -50,6 +52,11 @@ pub struct ApplyOptions<'a> {
     pub manager: &'a str,
     /// Whether fields are taken from other managers rather than refused.
     pub force: bool,
+    /// Whether the manager takes kubectl's place, and gets the result of a client-side `kubectl apply`.
+    ///
+    /// The fields of kubectl's commands cause no conflict. The fields of kubectl's last apply count as the manager's own, and a null
+    /// removes a field that either has set. Kubernetes has no such option, and it is not for subresources.
+    pub replaces_kubectl: bool,
     /// The `apiVersion` that the request's path names.
     pub api_version: &'a str,
     /// The kind that the request's path names.
@@ -181,12 +188,20 @@ pub fn apply_across(
     if live.is_some() && managed.entries.is_empty() {
         managed = synthetic(schema, type_id, &base, &options.update_of(BEFORE_FIRST_APPLY));
     }
+    let handover = options.replaces_kubectl.then(|| Handover::new(schema, spec, config));
+    let config = handover.as_ref().map_or(config, |handover| &handover.config);
+    let excused = match &handover {
+        Some(handover) if live.is_some() => handover.take_over(&base, &mut managed, options),
+        _ => FieldSet::new(),
+    };
     let apply = Apply { schema, type_id, spec, base: &base, config, managed: &managed, options };
-    let mut object = match apply.run(options.force, &FieldSet::new(), versions) {
+    let mut object = match apply.run(options.force, &excused, versions) {
         Err(conflicts) => apply.retry_for_kubectl(conflicts, versions).map_err(ApplyError::Conflicts)?,
         Ok(object) => object,
     };
-    if options.manager == last_applied::KUBECTL {
+    if let Some(handover) = &handover {
+        handover.refresh_annotation(&mut object);
+    } else if options.manager == last_applied::KUBECTL {
         last_applied::refresh(&mut object, config);
     }
     Ok(object)

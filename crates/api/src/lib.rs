@@ -20,6 +20,7 @@ pub mod ingress;
 pub mod interfaces;
 pub mod json;
 mod key;
+pub mod manifest;
 mod metadata;
 pub mod name;
 mod object;

@@ -13,6 +13,7 @@ pub(crate) mod policies;
 mod reinvocation;
 pub(crate) mod webhooks;
 
+use coracle_api::manifest::Stage;
 use coracle_api::{GroupResource, Status, resources};
 use coracle_store::Derived;
 use serde_json::Value;
@@ -154,7 +155,8 @@ fn run_mutators(context: &mut Context<'_>, attributes: &mut Attributes) -> Resul
         }
         for (resource, mutator) in MUTATORS {
             if is_configured(context, resource) {
-                mutator(context, attributes, &mut reinvocation)?;
+                mutator(context, attributes, &mut reinvocation)
+                    .map_err(|status| Stage::Admission.mark(context.request, status, ""))?;
             }
         }
         if !reinvocation.next_round() {
@@ -166,7 +168,7 @@ fn run_mutators(context: &mut Context<'_>, attributes: &mut Attributes) -> Resul
 fn run_validators(context: &mut Context<'_>, attributes: &Attributes) -> Result<(), Status> {
     for (resource, validator) in VALIDATORS {
         if is_configured(context, resource) {
-            validator(context, attributes)?;
+            validator(context, attributes).map_err(|status| Stage::Admission.mark(context.request, status, ""))?;
         }
     }
     Ok(())

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coracle_api::aggregation::METRICS_GROUP;
+use coracle_api::manifest::Stage;
 use coracle_api::{FieldSelector, Request, Resource, Response, Status, UserInfo};
 use coracle_kinds::authorize::{Access, Attributes, ResourceAttributes, effective_user};
 use coracle_kinds::builtin;
@@ -151,7 +152,7 @@ fn authorize(
     verb: Verb,
 ) -> Result<(), Status> {
     resource_attributes(request, path, verb, |attributes| {
-        access.check(user, attributes)?;
+        access.check(user, attributes).map_err(|status| Stage::Authorization.mark(request, status, ""))?;
         // A stream into a pod changes it, whichever method opens it: a WebSocket is a GET.
         match attributes {
             Attributes::Resource(asked)

@@ -19,6 +19,13 @@ pub struct Misfit {
     message: String,
 }
 
+impl Misfit {
+    /// The path of the field, such as `.spec.replicas`; empty for the whole object.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+}
+
 impl fmt::Display for Misfit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let colon = if self.path.is_empty() { "" } else { ": " };

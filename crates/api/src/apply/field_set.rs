@@ -164,6 +164,14 @@ impl FieldSet {
         self
     }
 
+    /// The shortest beginnings of this set's paths with which no path of the other begins.
+    pub(super) fn branches_outside(&self, other: &Self) -> Self {
+        self.filter(|node| match other.find(&node.element) {
+            None => Some((true, Self::new())),
+            Some(theirs) => Some((false, node.children.branches_outside(&theirs.children))),
+        })
+    }
+
     fn filter(&self, keep: impl Fn(&Node) -> Option<(bool, Self)>) -> Self {
         let kept = self.nodes.iter().filter_map(|node| {
             let (member, children) = keep(node)?;

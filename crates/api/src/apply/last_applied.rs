@@ -11,7 +11,7 @@ use crate::schema::Schema;
 /// The manager that takes its own client-side past over.
 pub(super) const KUBECTL: &str = "kubectl";
 
-const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
+pub(super) const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// How large all annotations of an object may be together, in bytes.
 const ANNOTATIONS_SIZE_MAX: usize = 256 * 1024;
@@ -20,9 +20,14 @@ fn annotation(object: &Value) -> Option<&str> {
     object.get("metadata")?.get("annotations")?.get(ANNOTATION)?.as_str().filter(|text| !text.is_empty())
 }
 
+/// The configuration in the annotation; `None` without one, or if it is no JSON.
+pub(super) fn configuration(live: &Value) -> Option<Value> {
+    serde_json::from_str(annotation(live)?).ok()
+}
+
 /// The fields that are still as client-side apply left them; `kubectl` may take them over without force.
 pub(super) fn unchanged_since(schema: &Schema, spec: Spec<'_>, live: &Value, api_version: &str) -> Option<FieldSet> {
-    let last: Value = serde_json::from_str(annotation(live)?).ok()?;
+    let last = configuration(live)?;
     if last.get("apiVersion").and_then(Value::as_str) != Some(api_version) {
         return None;
     }

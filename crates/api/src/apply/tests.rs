@@ -85,6 +85,7 @@ impl Kind {
         ApplyOptions {
             manager,
             force: false,
+            replaces_kubectl: false,
             api_version: self.api_version,
             kind: self.name,
             subresource: "",

@@ -1,7 +1,8 @@
 //! Server-side apply: the body is everything that a manager wants of an object.
 
-use coracle_api::apply::ApplyOptions;
+use coracle_api::apply::{ApplyError, ApplyOptions};
 use coracle_api::decode::{Strictness, decode_value};
+use coracle_api::manifest::{REPLACE_KUBECTL, Stage};
 use coracle_api::{Body, Request, Status, apply as applying, yaml};
 use serde_json::Value;
 
@@ -55,6 +56,7 @@ pub(crate) fn applied(
     let apply = ApplyOptions {
         manager: &options.manager,
         force: options.force == Some(true),
+        replaces_kubectl: context.path.subresource.is_empty() && context.request.param(REPLACE_KUBECTL) == Some("true"),
         api_version: &resource.gvk.api_version(),
         kind: &resource.gvk.kind,
         subresource: &context.path.subresource,
@@ -64,7 +66,13 @@ pub(crate) fn applied(
     let mut converter = Converter::new(context);
     let applied = applying::apply_across(schema, resource.type_id, before, config, &apply, &mut converter);
     converter.outcome?;
-    Ok(applied?)
+    applied.map_err(|error| refusal(context.request, error))
+}
+
+fn refusal(request: &Request, error: ApplyError) -> Status {
+    let ApplyError::Misfits { misfits, .. } = &error else { return error.into() };
+    let field = misfits.first().map(|misfit| misfit.path().to_owned()).unwrap_or_default();
+    Stage::Schema.mark(request, error.into(), &field)
 }
 
 fn create(context: &mut Context<'_>, mut value: Value, options: &WriteOptions) -> Result<Step, Status> {

@@ -59,7 +59,8 @@ pub(crate) fn propose(
 ) -> Result<Step, Status> {
     crate::bounds::admit(context, &value, None)?;
     // The check of a whole manifest tries objects before their namespace exists.
-    let assumes_namespace = options.dry_run && context.request.param("assumeNamespace") == Some("true");
+    let assumes_namespace =
+        options.dry_run && context.request.param(coracle_api::manifest::ASSUME_NAMESPACE) == Some("true");
     let namespace_key = if assumes_namespace { None } else { check_namespace_is_there(context, &value)? };
     let stated_version = states_version(&value);
     let mut generated_name = fill_metadata(context, &mut value);

@@ -1,0 +1,156 @@
+//! An apply in kubectl's place: it changes and removes what a client-side `kubectl apply` of the same configuration would.
+//!
+//! Only the record of managed fields is prepared here. The ordinary apply does the rest, so the fields of other programs stay protected.
+
+use serde_json::{Map, Value};
+
+use super::ApplyOptions;
+use super::field_set::FieldSet;
+use super::last_applied::{self, ANNOTATION, KUBECTL};
+use super::managed_fields::{Entry, Identity, Managed, Operation, reset_fields, without_unowned};
+use super::path::PathElement;
+use super::typed::{Parts, Spec, elements, field_set};
+use crate::json;
+use crate::schema::Schema;
+
+/// A configuration that is applied in kubectl's place.
+pub(super) struct Handover<'a> {
+    schema: &'a Schema,
+    spec: Spec<'a>,
+    /// As the client sent it.
+    sent: &'a Value,
+    /// Without nulls, which ask for a removal, and without the annotation that an exported object carries.
+    pub(super) config: Value,
+}
+
+impl<'a> Handover<'a> {
+    pub(super) fn new(schema: &'a Schema, spec: Spec<'a>, sent: &'a Value) -> Self {
+        let mut config = sent.clone();
+        remove_nulls(&mut config);
+        if let Some(annotations) = config.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+            annotations.remove(ANNOTATION);
+        }
+        Self { schema, spec, sent, config }
+    }
+
+    /// Records every field that kubectl would remove as part of the manager's previous apply.
+    ///
+    /// Returns the fields that only kubectl owns. The manager may change them without a conflict.
+    pub(super) fn take_over(&self, live: &Value, managed: &mut Managed, options: &ApplyOptions<'_>) -> FieldSet {
+        let manager = Identity::new(options.manager, Operation::Apply, options.api_version, "");
+        let mut previous = managed.entries.remove(&manager).unwrap_or_else(|| Entry {
+            api_version: options.api_version.to_owned(),
+            time: Some(options.time.truncate_to_secs()),
+            fields: FieldSet::new(),
+        });
+        previous.fields = previous.fields.union(self.inherited(live, managed, options));
+
+        // kubectl's configuration always has its own annotation, so it never removes all annotations at once.
+        let annotation = FieldSet::of_fields(&[&["metadata", "annotations", ANNOTATION]]);
+        let kept = field_set(self.schema, self.spec, &self.config).union(annotation);
+        let dropped = previous.fields.branches_outside(&kept);
+
+        let mut of_kubectl = FieldSet::new();
+        let mut of_others = FieldSet::new();
+        for (identity, entry) in &mut managed.entries {
+            if is_kubectl(&identity.manager) {
+                // `kubectl create` owns defaults too, and those would keep half of a dropped probe.
+                entry.fields = std::mem::take(&mut entry.fields).difference_with_children(&dropped);
+                of_kubectl = of_kubectl.union(entry.fields.clone());
+            } else {
+                of_others = of_others.union(entry.fields.clone());
+            }
+        }
+        managed.entries.insert(manager, previous);
+        of_kubectl.difference(&of_others)
+    }
+
+    /// The fields that kubectl would remove unless the configuration sets them.
+    fn inherited(&self, live: &Value, managed: &Managed, options: &ApplyOptions<'_>) -> FieldSet {
+        let mut fields = displaced(self.schema, self.spec, live, &self.config, Keys::Merged);
+        // A null removes only what kubectl has set. Without the value that admission gave `storageClassName: null`, a second apply would fail.
+        let named = field_set(self.schema, self.spec, self.sent);
+        for (_, entry) in managed.entries.iter().filter(|(identity, _)| is_kubectl(&identity.manager)) {
+            fields = fields.union(entry.fields.intersection(&named));
+        }
+        if let Some(mut last) = last_applied::configuration(live) {
+            remove_nulls(&mut last);
+            fields = fields.union(field_set(self.schema, self.spec, &last));
+        }
+        let server_side = Identity::new(KUBECTL, Operation::Apply, options.api_version, "");
+        if let Some(entry) = managed.entries.get(&server_side) {
+            fields = fields.union(entry.fields.clone());
+        }
+        if let Some(reset) = reset_fields("", options.status_subresource) {
+            fields = fields.difference_with_children(reset);
+        }
+        fields
+            .subtract(&FieldSet::of_fields(&[&["metadata", "annotations"], &["metadata", "annotations", ANNOTATION]]));
+        without_unowned(fields)
+    }
+
+    /// Updates kubectl's annotation where the object has one, so that a later `kubectl apply` removes the right fields.
+    pub(super) fn refresh_annotation(&self, object: &mut Value) {
+        let mut recorded = self.sent.clone();
+        let Some(metadata) = json::object_mut(&mut recorded, "metadata") else { return };
+        // kubectl records these two even where the file omits them. Another text would count as a change.
+        json::default(metadata, "annotations", Map::new());
+        json::restore(metadata, &object["metadata"], "namespace");
+        last_applied::refresh(object, &recorded);
+    }
+}
+
+/// Whether a field manager is a command of kubectl, such as `kubectl-edit`. `kubectl scale` goes by the program's name.
+fn is_kubectl(manager: &str) -> bool {
+    manager.strip_prefix(KUBECTL).is_some_and(|rest| rest.is_empty() || rest == ".exe" || rest.starts_with('-'))
+}
+
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}
+
+/// What happens to the keys of a live value that the configuration does not name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Keys {
+    Merged,
+    /// The field has the patch strategy `retainKeys`: its keys are alternatives, such as the sources of a volume.
+    Replaced,
+}
+
+/// The live fields that give way to an alternative in the configuration, such as the default `rollingUpdate` to `type: Recreate`.
+fn displaced(schema: &Schema, spec: Spec<'_>, live: &Value, config: &Value, keys: Keys) -> FieldSet {
+    let mut found = FieldSet::new();
+    let parts = spec.parts(schema, config);
+    match (parts, live, config) {
+        (Parts::Fields(_), Value::Object(live), Value::Object(config)) if !config.is_empty() => {
+            for (name, live) in live {
+                let element = PathElement::Field(name.clone());
+                let Some(config) = config.get(name) else {
+                    found.add(element, keys == Keys::Replaced, FieldSet::new());
+                    continue;
+                };
+                let child = parts.child(name);
+                let retains_keys = child.field.is_some_and(|field| field.patch_strategy.retain_keys);
+                let inner_keys = if retains_keys { Keys::Replaced } else { Keys::Merged };
+                found.add(element, false, displaced(schema, child.spec, live, config, inner_keys));
+            }
+        }
+        (Parts::Items(_, item), Value::Array(live), Value::Array(config)) => {
+            let live = elements(schema, parts, Some(live)).unwrap_or_default();
+            for (element, config) in elements(schema, parts, Some(config)).unwrap_or_default() {
+                if let Ok(index) = live.binary_search_by(|(key, _)| key.cmp(&element)) {
+                    found.add(element, false, displaced(schema, item, live[index].1, config, keys));
+                }
+            }
+        }
+        _ => {}
+    }
+    found
+}
