@@ -37,6 +37,7 @@ mod hosts;
 mod image_copies;
 mod key_values;
 mod kill_loop;
+mod kubectl_apply;
 mod language_jobs;
 mod languages;
 mod local_images;
@@ -102,6 +103,7 @@ fn main() -> ExitCode {
         hosts::TESTS,
         key_values::TESTS,
         kill_loop::TESTS,
+        kubectl_apply::TESTS,
         language_jobs::TESTS,
         languages::TESTS,
         image_copies::TESTS,

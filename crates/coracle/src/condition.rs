@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coracle_api::json::{self, items, text};
 use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
 use coracle_api::schema::Shape;
+use coracle_api::typed::{Job, Pod, Workload};
 use coracle_api::{GroupResource, ObjectKey, Registry, Resource};
 use coracle_store::View;
 use serde::de::DeserializeOwned;
@@ -92,6 +93,8 @@ type Test = dyn Fn(&Value) -> Result<bool, serde_json::Error> + Send + Sync;
 pub(crate) enum Progress {
     Met,
     Pending,
+    /// The object does not meet it and nothing is wrong: it stays as it is until someone acts. Only an apply that waits tells this case apart.
+    AtRest(&'static str),
     /// The object will never meet it, for this reason.
     Failed(String),
 }
@@ -189,12 +192,32 @@ impl fmt::Debug for Condition {
 /// The progress of an object after an apply that waits. A kind without readiness has nothing to wait for.
 pub(crate) fn of_applied(resource: &GroupResource, object: &Value) -> Progress {
     let kind = builtin_kind(resource);
-    match &*kind {
+    let progress = match &*kind {
         "Job" => completion(&kind, object),
         "Pod" if object["status"]["phase"] == "Succeeded" => Progress::Met,
         "" if json::condition(object, "Ready").is_null() => is_current(object).into(),
         "" => has(object, "Ready").into(),
         _ => readiness(&kind, object).unwrap_or(Progress::Met),
+    };
+    match rest(&kind, object) {
+        Some(why) if progress == Progress::Pending => Progress::AtRest(why),
+        _ => progress,
+    }
+}
+
+/// How far a Job or a pod had come when it was deleted.
+pub(crate) fn of_deleted(resource: &GroupResource, object: &Value) -> Progress {
+    completion(&builtin_kind(resource), object)
+}
+
+/// Why an object's own `spec` keeps it from making progress.
+fn rest(kind: &str, object: &Value) -> Option<&'static str> {
+    match kind {
+        "Job" if Job(object).spec().suspend() == Some(true) => Some("the Job is suspended"),
+        "Job" if Job(object).spec().parallelism() == Some(0) => Some("the Job has a parallelism of 0"),
+        "Deployment" if Workload(object).spec().paused() => Some("the rollout is paused"),
+        "Pod" if !Pod(object).spec().scheduling_gates().is_empty() => Some("the pod has scheduling gates"),
+        _ => None,
     }
 }
 

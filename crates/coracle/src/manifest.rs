@@ -14,11 +14,19 @@ use serde_json::Value;
 
 use crate::error::{Error, ErrorKind, Location};
 
+mod apply_set;
 pub(crate) mod caller;
+mod changes;
+mod item;
 pub(crate) mod options;
+mod pass;
+mod prune;
+mod refusal;
 pub(crate) mod report;
 pub(crate) mod route;
 pub(crate) mod run;
+mod served;
+mod wait;
 
 /// The objects of one manifest.
 const OBJECTS_MAX: usize = 10_000;
@@ -28,7 +36,7 @@ const NAME_BYTES_MAX: usize = 512;
 /// Objects to apply or delete together.
 ///
 /// [`Cluster::apply`](crate::Cluster::apply) takes texts, paths and typed objects directly. Build a manifest to combine them, or to find
-/// mistakes before a cluster starts. A `List` counts as its items.
+/// mistakes before a cluster starts. A `List` counts as its items. `metadata.managedFields` is dropped, so that an exported object can go back.
 ///
 /// ```
 /// use coracle::Manifest;
@@ -114,8 +122,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Takes values that serialize as objects, such as those of `k8s-openapi`. It drops `metadata.managedFields`, so that an object from
-    /// the cluster can go back.
+    /// Takes values that serialize as objects, such as those of `k8s-openapi`.
     ///
     /// # Errors
     ///
@@ -123,11 +130,8 @@ impl Manifest {
     pub fn from_objects(objects: impl IntoIterator<Item = impl Serialize>) -> Result<Self, Error> {
         let mut manifest = Self::default();
         for object in objects {
-            let mut value = serde_json::to_value(object)
+            let value = serde_json::to_value(object)
                 .map_err(|error| invalid("an object cannot be serialized as JSON").because(error))?;
-            if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
-                metadata.remove("managedFields");
-            }
             manifest.add(value, None, None)?;
         }
         Ok(manifest)
@@ -177,6 +181,9 @@ impl Manifest {
     /// Adds an object, or the items of a list. `outline` is the value's own.
     fn add(&mut self, mut value: Value, origin: Option<Origin>, outline: Option<&Outline>) -> Result<(), Error> {
         if !is_list(&value) {
+            if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
+                metadata.remove("managedFields");
+            }
             return self.push(Entry::new(&value, origin)?);
         }
         let Value::Array(items) = value["items"].take() else { return Ok(()) };
@@ -257,6 +264,16 @@ impl Entry {
         Ok(Self { version, kind, namespace, name, json, defines, warnings: Vec::new(), origin })
     }
 
+    /// The object, whose `metadata` is a map. A typed object may nest deeper than JSON can be read back.
+    fn value(&self) -> Result<Value, Status> {
+        serde_json::from_slice(&self.json)
+            .map_err(|error| Status::bad_request(format!("cannot read the object: {error}")))
+    }
+
+    fn is_namespace(&self) -> bool {
+        self.version.group.is_empty() && self.kind == "Namespace"
+    }
+
     /// Where the object begins; `None` if it came from no text.
     pub(crate) fn start(&self) -> Option<Location> {
         self.origin.as_ref().map(|origin| origin.start.clone())
@@ -265,13 +282,10 @@ impl Entry {
     /// Where the field is that a refusal names, or else the object. The call reads the document again.
     pub(crate) fn locate(&self, status: &Status) -> Option<Location> {
         let causes = status.details.iter().flat_map(|details| &details.causes);
-        let cause = causes.map(|cause| cause.field.as_str()).find(|field| !field.is_empty());
-        // A mismatch with the schema has its path only in the message.
-        let mismatch = || {
-            let (_, list) = status.message.strip_prefix(run::MISMATCH)?.split_once("): ")?;
-            Some(list.trim_start_matches("errors:").trim_start())
-        };
-        Some(self.origin.as_ref()?.locate(cause.or_else(mismatch).unwrap_or_default()))
+        match causes.map(|cause| cause.field.as_str()).find(|field| !field.is_empty()) {
+            Some(field) => Some(self.origin.as_ref()?.locate(field)),
+            None => self.start(),
+        }
     }
 
     /// The refusal of an object whose kind the cluster does not serve.
@@ -282,7 +296,7 @@ impl Entry {
         } else {
             registry.why_unserved(kind).unwrap_or_else(|| format!("Coracle does not serve {kind}"))
         };
-        run::mistake("kind", format!("no matches for kind {kind:?} in version \"{version}\"; {advice}"))
+        refusal::mistake("kind", format!("no matches for kind {kind:?} in version \"{version}\"; {advice}"))
     }
 }
 

@@ -128,5 +128,5 @@ pub fn relocate(report: &mut Report, manifest: &Manifest) {
 
 /// Whether an apply that waits would be done with this object.
 pub fn is_ready(resource: &coracle_api::GroupResource, object: &Value) -> bool {
-    condition::of_applied(resource, object) == Progress::Met
+    matches!(condition::of_applied(resource, object), Progress::Met | Progress::AtRest(_))
 }

@@ -26,12 +26,18 @@ pub(crate) struct Files {
 
 #[derive(Debug, Args)]
 pub(crate) struct Apply {
-    /// The owner of the applied fields
+    /// The owner of the applied fields; only the default one takes over from kubectl
     #[arg(long, value_name = "NAME", default_value = "coracle")]
     pub(crate) field_manager: String,
     /// Take over fields that another manager has set to other values
     #[arg(long)]
     pub(crate) force_conflicts: bool,
+    /// Delete the members of the ApplySet that the manifests no longer have
+    #[arg(long, requires = "applyset")]
+    pub(crate) prune: bool,
+    /// The object that records the ApplySet: a Secret's name, or RESOURCE/NAME; a namespaced one needs -n
+    #[arg(long, value_name = "PARENT", requires = "prune")]
+    pub(crate) applyset: Option<String>,
     #[command(flatten)]
     pub(crate) files: Files,
 }

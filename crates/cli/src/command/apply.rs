@@ -10,7 +10,10 @@ use crate::args::{Apply, Files};
 use crate::{connection, manifest};
 
 pub(crate) async fn apply(apply: Apply) -> Result<()> {
-    let options = ApplyOptions::new().field_manager(apply.field_manager).force(apply.force_conflicts);
+    let mut options = ApplyOptions::new().field_manager(apply.field_manager).force(apply.force_conflicts);
+    if let Some(parent) = apply.applyset.filter(|_| apply.prune) {
+        options = options.prune(parent);
+    }
     send(Verb::Apply, apply.files, options).await
 }
 

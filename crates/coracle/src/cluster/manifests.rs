@@ -15,7 +15,7 @@ use crate::manifest::run::{Run, Verb};
 use crate::manifest::{IntoManifest, Manifest};
 
 impl Cluster {
-    /// Applies a text, a file, a folder or a typed object ([`IntoManifest`]), like `kubectl apply --server-side --force-conflicts`.
+    /// Applies a text, a file, a folder or a typed object ([`IntoManifest`]), and ends where `kubectl apply` would.
     ///
     /// **It forces conflicts:** the field manager `coracle` takes over the fields that others have set. [`Self::apply_with`] can refuse instead.
     ///
@@ -43,7 +43,7 @@ impl Cluster {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] for an unreadable or empty manifest, and [`ErrorKind::Api`] for a refused object. The error has the first
-    /// refusal's [`Error::status`] and [`Error::location`]. Its last line says whether objects were written before it.
+    /// refusal's [`Error::status`] and [`Error::location`]. Its last line says whether other objects were written.
     pub async fn apply<M>(&self, manifest: impl IntoManifest<M>) -> ClusterResult<Vec<Applied>> {
         self.apply_with(manifest, &ApplyOptions::new().force(true)).await
     }
@@ -95,7 +95,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// As [`Self::apply_with`], and for options with a field manager or force.
+    /// As [`Self::apply_with`], and for options with a field manager, force or pruning.
     pub async fn delete_with<M>(
         &self,
         manifest: impl IntoManifest<M>,

@@ -16,6 +16,9 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 const TRIES_MAX: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+/// Asks for a list without the objects' contents. An aggregated server may not have that form.
+const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
+
 /// A user at one member.
 pub(crate) struct Caller {
     pub(crate) router: axum::Router,
@@ -41,12 +44,28 @@ pub(crate) enum Interrupted {
 }
 
 impl Caller {
-    /// Sends a request. `path` is not encoded yet, and a body is a configuration to apply.
+    /// Sends a request. `path` is not encoded yet. The body of a PATCH is a configuration to apply, and any other is JSON.
     pub(crate) async fn send(
         &self,
         method: http::Method,
         path: &str,
         query: &str,
+        body: Bytes,
+    ) -> Result<Answer, Status> {
+        let mut headers = self.headers.clone();
+        if !body.is_empty() {
+            let media = if method == http::Method::PATCH { "application/apply-patch+yaml" } else { "application/json" };
+            headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static(media));
+        }
+        self.exchange(method, path, query, headers, body).await
+    }
+
+    async fn exchange(
+        &self,
+        method: http::Method,
+        path: &str,
+        query: &str,
+        headers: http::HeaderMap,
         body: Bytes,
     ) -> Result<Answer, Status> {
         let separator = if query.is_empty() { "" } else { "?" };
@@ -55,11 +74,8 @@ impl Caller {
         let (head, body) = loop {
             let request = http::Request::builder().method(&method).uri(&uri).body(Body::from(body.clone()));
             let mut request = request.map_err(|error| Status::bad_request(error.to_string()))?;
-            (*request.extensions_mut(), *request.headers_mut()) = (self.extensions.clone(), self.headers.clone());
-            if !body.is_empty() {
-                let media = http::HeaderValue::from_static("application/apply-patch+yaml");
-                request.headers_mut().insert(http::header::CONTENT_TYPE, media);
-            }
+            request.extensions_mut().clone_from(&self.extensions);
+            request.headers_mut().clone_from(&headers);
             let Ok(response) = self.router.clone().oneshot(request).await;
             if response.status() != 429 || !response.headers().contains_key("retry-after") || tries == TRIES_MAX {
                 break response.into_parts();
@@ -81,6 +97,21 @@ impl Caller {
 
     pub(crate) async fn get(&self, path: &str, query: &str) -> Result<Value, Status> {
         self.send(http::Method::GET, path, query, Bytes::new()).await.map(|answer| answer.value)
+    }
+
+    /// The object or document at a path; `None` after a 404.
+    pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, Status> {
+        match self.get(path, "").await {
+            Err(status) if status.code == 404 => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// A list whose items may have only their metadata.
+    pub(crate) async fn list_metadata(&self, path: &str, query: &str) -> Result<Value, Status> {
+        let mut headers = self.headers.clone();
+        headers.insert(http::header::ACCEPT, http::HeaderValue::from_static(METADATA_LIST));
+        self.exchange(http::Method::GET, path, query, headers, Bytes::new()).await.map(|answer| answer.value)
     }
 
     /// The sentence of `coracle why`; `None` where the kind has none, or the user may not read the object.

@@ -5,12 +5,16 @@ use std::time::Duration;
 use coracle_api::name::dns_label;
 use coracle_api::percent;
 
+use super::Entry;
+
+/// The field manager that takes kubectl's place.
+pub(super) const DEFAULT_MANAGER: &str = "coracle";
 /// The longest wait that a request may ask for.
 const WAIT_MAX: Duration = Duration::from_hours(1);
 
 /// Options of [`Cluster::apply_with`](crate::Cluster::apply_with) and [`Cluster::delete_with`](crate::Cluster::delete_with).
 ///
-/// The default writes as the field manager `coracle`, does not force conflicts, and does not wait.
+/// The default writes as the field manager `coracle`, does not force conflicts, does not prune and does not wait.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -28,6 +32,7 @@ pub struct ApplyOptions {
     pub(crate) force: bool,
     pub(crate) dry_run: bool,
     pub(crate) wait: Option<Duration>,
+    pub(crate) apply_set: Option<String>,
 }
 
 impl ApplyOptions {
@@ -44,6 +49,8 @@ impl ApplyOptions {
     }
 
     /// The owner of the applied fields, instead of `coracle`. An apply removes the fields that its manager applied before and now omits.
+    ///
+    /// Only `coracle` takes over from kubectl. For any other manager, the fields that kubectl has set are another manager's.
     #[must_use]
     pub fn field_manager(mut self, manager: impl Into<String>) -> Self {
         self.field_manager = Some(manager.into());
@@ -64,11 +71,39 @@ impl ApplyOptions {
         self
     }
 
+    /// Makes the objects the members of an ApplySet, and deletes its earlier members that the manifest no longer has.
+    ///
+    /// `parent` names the object that records the set, as kubectl's `--applyset` does: `NAME` for a Secret, or `RESOURCE[.GROUP]/NAME`.
+    /// A namespaced parent needs [`Self::namespace`]. The call creates a missing Secret or ConfigMap, and prunes nothing after a refusal.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> coracle::ClusterResult<()> {
+    /// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).start().await?;
+    /// let options = coracle::ApplyOptions::new().namespace("default").prune("shop");
+    /// cluster.apply_with("{apiVersion: v1, kind: ConfigMap, metadata: {name: old}}", &options).await?;
+    /// let applied = cluster.apply_with("{apiVersion: v1, kind: ConfigMap, metadata: {name: new}}", &options).await?;
+    /// assert_eq!(applied[1].to_string(), "configmap/old pruned");
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn prune(mut self, parent: impl Into<String>) -> Self {
+        self.apply_set = Some(parent.into());
+        self
+    }
+
     /// Waits this long after the last write, until the objects are ready or gone. A Job must complete, and a pod may.
+    ///
+    /// An object at rest, such as a suspended Job, gets a warning instead.
     #[must_use]
     pub fn wait(mut self, timeout: Duration) -> Self {
         self.wait = Some(timeout);
         self
+    }
+
+    /// The namespace of an object, if its kind has namespaces.
+    pub(super) fn namespace_of<'a>(&'a self, entry: &'a Entry) -> &'a str {
+        if entry.namespace.is_empty() { self.namespace.as_deref().unwrap_or("default") } else { &entry.namespace }
     }
 
     /// Refuses options that would do nothing, or that no object could follow.
@@ -82,24 +117,36 @@ impl ApplyOptions {
         if is_delete && (self.force || self.field_manager.is_some()) {
             return Err("a deletion takes no field manager and has no conflicts to force".into());
         }
+        if is_delete && self.apply_set.is_some() {
+            return Err("a deletion does not prune".into());
+        }
         Ok(())
     }
 
     /// Reads the pairs of a query. A misspelt `dryRun` would write, so an unknown name is an error.
     pub(crate) fn from_query(pairs: Vec<(String, String)>) -> Result<Self, String> {
+        // As in kubectl, a client has to ask for the deletions and name the set.
+        let prunes = pairs.iter().rfind(|(name, _)| name == "prune").is_some_and(|(_, value)| value != "false");
+        if prunes != pairs.iter().any(|(name, _)| name == "applySet") {
+            return Err("prune=true and applySet=NAME need each other".into());
+        }
         pairs.into_iter().try_fold(Self::new(), |options, (name, value)| match (name.as_str(), value.as_str()) {
             ("namespace", _) => Ok(options.namespace(value)),
+            ("applySet", _) => Ok(options.prune(value)),
+            ("prune", "" | "true" | "false") => Ok(options),
             ("fieldManager", _) => Ok(options.field_manager(value)),
             ("force", "" | "true" | "false") => Ok(options.force(value != "false")),
             ("dryRun", "" | "true" | "false" | "All") => Ok(options.dry_run(value != "false")),
-            ("force" | "dryRun", _) => Err(format!("{name} is true or false, not {value:?}")),
+            ("force" | "dryRun" | "prune", _) => Err(format!("{name} is true or false, not {value:?}")),
             ("wait", _) => {
                 let count = |unit| value.strip_suffix(unit)?.parse::<u32>().ok().map(u64::from);
                 let time = count('s').map(Duration::from_secs).or_else(|| count('m').map(Duration::from_mins));
                 let time = time.filter(|time| *time <= WAIT_MAX);
                 Ok(options.wait(time.ok_or("wait is a time of at most an hour, such as 90s or 5m")?))
             }
-            _ => Err(format!("{name:?} is no option; these are: namespace, dryRun, fieldManager, force, wait")),
+            _ => Err(format!(
+                "{name:?} is no option; these are: namespace, dryRun, fieldManager, force, prune, applySet, wait"
+            )),
         })
     }
 
@@ -110,6 +157,8 @@ impl ApplyOptions {
             ("fieldManager", self.field_manager.clone()),
             ("force", Some(self.force.to_string())),
             ("dryRun", Some(self.dry_run.to_string())),
+            ("prune", self.apply_set.as_ref().map(|_| "true".to_owned())),
+            ("applySet", self.apply_set.clone()),
             ("wait", self.wait.map(|time| format!("{}s", time.as_secs()))),
         ];
         let pair = |(name, value): (&str, Option<String>)| Some(format!("{name}={}", percent::encode(value?, "")));

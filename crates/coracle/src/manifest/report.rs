@@ -10,6 +10,8 @@ use crate::error::{Error, ErrorKind, Location};
 
 /// The characters of a warning or a message in a line.
 const LINE_MAX: usize = 2000;
+/// The incurable refusals after which a check stops. Also the refusals of a round, and the failed waits, that get a full explanation.
+pub(super) const FAILURES_MAX: usize = 20;
 
 /// What a call did to one object of a manifest.
 ///
@@ -36,11 +38,13 @@ pub enum ApplyOutcome {
     Unchanged,
     /// The deletion has begun. Finalizers and grace periods may keep the object for a while.
     Deleted,
+    /// The object has left the manifest, and its deletion has begun ([`ApplyOptions::prune`](crate::ApplyOptions::prune)).
+    Pruned,
     /// There was no such object to delete.
     Absent,
     /// The API server refused the object.
     Refused,
-    /// The call did not write the object, because the API server refused another.
+    /// The call did not write the object, because the API server refused another. Or it did not prune it, and a warning says why.
     Skipped,
 }
 
@@ -59,7 +63,7 @@ pub enum ApplyOutcome {
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct Applied {
-    /// The object's position in the manifest, from zero.
+    /// The object's position in the manifest, from zero. The former members of an ApplySet count on from its end.
     pub index: usize,
     /// Its `apiVersion`.
     pub api_version: String,
@@ -106,7 +110,8 @@ impl fmt::Display for Applied {
             self.location.iter().try_for_each(|location| write!(f, ": {location}"))?;
             write!(f, ": {}", one_line(&status.message))
         } else if let Some(why) = &self.unready {
-            write!(f, ", but not {}: {why}", if self.outcome == ApplyOutcome::Deleted { "gone" } else { "ready" })
+            let is_deleted = matches!(self.outcome, ApplyOutcome::Deleted | ApplyOutcome::Pruned);
+            write!(f, ", but not {}: {why}", if is_deleted { "gone" } else { "ready" })
         } else if self.dry_run {
             f.write_str(" (dry run)")
         } else {
@@ -129,17 +134,31 @@ pub struct Report {
     /// What went wrong with the call as a whole.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// The objects in the order of their writes.
+    /// The objects in the order of their first attempts.
     #[serde(default)]
     pub objects: Vec<Applied>,
     /// The place of a mistake that kept the server from reading the manifest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub location: Option<Location>,
+    /// A refusal that is about no object of the manifest, but about its ApplySet.
+    #[serde(skip)]
+    pub(crate) status: Option<Status>,
 }
 
 impl Report {
     /// The code for an object that will never be ready.
     pub(crate) const FAILED: u16 = 424;
+
+    /// A report without objects.
+    pub(crate) fn new(code: u16, message: String) -> Self {
+        Self { code, message, objects: Vec::new(), location: None, status: None }
+    }
+
+    /// The report of a refusal that is about the ApplySet. `consequence` says what became of the objects.
+    pub(crate) fn refused(status: Status, consequence: &str) -> Self {
+        let report = Self::new(status.code, format!("{}; {consequence}", one_line(&status.message)));
+        Self { status: Some(status), ..report }
+    }
 
     /// A line for each object, each followed by its warnings.
     pub fn lines(&self) -> impl Iterator<Item = String> {
@@ -157,7 +176,7 @@ impl Report {
         let failed = self.objects.iter().filter(|object| object.status.is_some() || object.unready.is_some());
         let message = failed.clone().map(Applied::to_string).chain([self.message]).collect::<Vec<_>>().join("\n");
         let first = failed.clone().next();
-        let status = first.and_then(|first| first.status.clone());
+        let status = first.and_then(|first| first.status.clone()).or(self.status);
         let kind = match self.code {
             _ if status.is_some() => ErrorKind::Api,
             Self::FAILED => ErrorKind::Failed,

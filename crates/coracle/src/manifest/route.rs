@@ -62,7 +62,7 @@ pub(crate) async fn run(caller: &Caller, verb: Verb, options: &ApplyOptions, man
 }
 
 fn bad_request(message: String) -> Report {
-    Report { code: 400, message, objects: Vec::new(), location: None }
+    Report::new(400, message)
 }
 
 /// Lines for people, unless the client asks for JSON.

@@ -8,6 +8,10 @@ use http_body_util::BodyExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use serde_json::{Value, json};
 
+mod prune;
+mod refusals;
+mod rest;
+
 const MINUTE: Duration = Duration::from_mins(1);
 const DEFINITION: &str = "
 apiVersion: apiextensions.k8s.io/v1
@@ -144,9 +148,9 @@ async fn an_object_may_need_the_ones_before_it_and_a_late_refusal_says_what_stay
     let (code, text) =
         post(&cluster, "apply", &file(&[DEFINITION, &BOAT.replace('2', "two"), &map("late", "1")])).await;
     assert!(code == 422 && text.contains("boat.example.com/ark refused: document 2, line 21, column 89"), "{text}");
-    assert!(text.ends_with(
-        "configmap/late skipped\nerror: the API server refused 1 of 3 objects; the changes to the 1 before it stay\n"
-    ));
+    assert!(
+        text.ends_with("configmap/late created\nerror: the API server refused 1 of 3 objects; the changes to 2 stay\n")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -213,6 +217,30 @@ async fn a_conflict_is_refused_unless_it_is_forced_and_the_error_keeps_the_statu
     );
     assert_eq!(post(&cluster, "apply?fieldManager=third&force=true", &map("a", "3")).await.0, 200);
     assert_eq!(cluster.apply(map("a", "2")).await.unwrap()[0].object["data"]["value"], "2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_default_manager_takes_over_from_kubectl_and_other_owners_stay_protected() {
+    let cluster = cluster().await;
+    let with = |data: &str| format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: a}}, data: {{{data}}}}}");
+    assert_eq!(post(&cluster, "apply?fieldManager=kubectl", &with("changed: a, dropped: a, shared: a")).await.0, 200);
+    assert_eq!(post(&cluster, "apply?fieldManager=operator", &with("shared: a")).await.0, 200);
+    assert_eq!(post(&cluster, "apply?fieldManager=ci", &with("changed: b")).await.0, 409);
+    assert_eq!(post(&cluster, "apply", &with("changed: b, shared: b")).await.0, 409);
+    assert_eq!(post(&cluster, "apply", &with("changed: b")).await.0, 200);
+    let stored = read(&cluster, "/api/v1/namespaces/default/configmaps/a").await.unwrap();
+    assert_eq!(stored["data"], json!({"changed": "b", "shared": "a"}));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_null_for_a_field_that_the_server_fills_in_does_not_fail_the_second_apply() {
+    let cluster = cluster().await;
+    let claim = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data},
+        spec: {storageClassName: null, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}";
+    let both = file(&[claim, &job("web").replace("template: {", "template: {metadata: {labels: null}, ")]);
+    assert_eq!(post(&cluster, "apply", &both).await.0, 200);
+    let (code, text) = post(&cluster, "apply", &both).await;
+    assert_eq!((code, &*text), (200, "persistentvolumeclaim/data unchanged\njob.batch/web unchanged\n"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,122 @@
+//! The changes that a manifest makes, and the refusals that they may cure.
+
+use std::collections::BTreeSet;
+
+use coracle_api::typed::{Service, ServicePort};
+use serde_json::Value;
+
+use super::Entry;
+use super::item::Item;
+use super::refusal::Obstacle;
+use super::report::ApplyOutcome;
+
+/// The kinds that give permissions.
+const PERMISSIONS: &[&str] = &["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"];
+/// The kinds that change other objects before their validation.
+const MUTATORS: &[&str] =
+    &["LimitRange", "MutatingAdmissionPolicy", "MutatingAdmissionPolicyBinding", "MutatingWebhookConfiguration"];
+/// The other kinds that admission reads when it judges an object.
+const READ_BY_ADMISSION: &[&str] = &[
+    "APIService",
+    "IngressClass",
+    "Namespace",
+    "PriorityClass",
+    "ResourceQuota",
+    "RuntimeClass",
+    "ServiceAccount",
+    "ValidatingAdmissionPolicy",
+    "ValidatingAdmissionPolicyBinding",
+    "ValidatingWebhookConfiguration",
+];
+
+/// The changes of one pass over a manifest. After a dry run, those that it would have made.
+#[derive(Default)]
+pub(super) struct Changes {
+    /// The number of changed objects.
+    pub(super) count: usize,
+    kinds: BTreeSet<String>,
+    new_namespaces: BTreeSet<String>,
+    /// The groups and kinds of the changed CRDs.
+    definitions: BTreeSet<(String, String)>,
+    /// The node ports and addresses that Services give up.
+    released: BTreeSet<String>,
+}
+
+impl Changes {
+    /// The kinds that these items may change, before any of them is sent.
+    pub(super) fn at_most(items: &[Item<'_>]) -> Self {
+        Self { kinds: items.iter().map(|item| item.entry.kind.clone()).collect(), ..Self::default() }
+    }
+
+    /// Notes an item after its request.
+    pub(super) fn note(&mut self, item: &Item<'_>) {
+        if item.is_changed() {
+            self.count += 1;
+            self.kinds.insert(item.entry.kind.clone());
+        }
+        // A refused namespace or CRD counts too, so that its objects do not repeat the one mistake.
+        if item.applied.outcome != ApplyOutcome::Unchanged {
+            self.definitions.extend(item.entry.defines.clone());
+            if item.entry.is_namespace() && item.applied.outcome != ApplyOutcome::Configured {
+                self.new_namespaces.insert(item.entry.name.clone());
+            }
+        }
+    }
+
+    /// Notes the two states of an applied object.
+    pub(super) fn note_update(&mut self, entry: &Entry, before: &Value, after: &Value) {
+        if is_service(entry) {
+            self.released.extend(allocations(before).difference(&allocations(after)).cloned());
+        }
+    }
+
+    pub(super) fn creates_namespace(&self, name: &str) -> bool {
+        self.new_namespaces.contains(name)
+    }
+
+    /// Whether a dry run could not judge an item, because the manifest changes what the refusing step has read.
+    pub(super) fn excuse(&self, item: &Item<'_>) -> bool {
+        let entry = item.entry;
+        let changes_crd = self.definitions.contains(&(entry.version.group.to_string(), entry.kind.clone()));
+        match item.obstacle {
+            None | Some(Obstacle::Mistake | Obstacle::Permission | Obstacle::Unavailable) => false,
+            Some(_) if changes_crd => true,
+            Some(Obstacle::Admission) => [PERMISSIONS, MUTATORS, READ_BY_ADMISSION].iter().any(|kinds| self.has(kinds)),
+            Some(Obstacle::Invalid) => {
+                is_service(entry)
+                    && entry.value().is_ok_and(|service| !allocations(&service).is_disjoint(&self.released))
+            }
+            Some(Obstacle::Schema | Obstacle::Unserved | Obstacle::State) => false,
+        }
+    }
+
+    /// Whether an item's refusal keeps the whole manifest from being written, because no other object can cure it.
+    ///
+    /// A webhook may read any object, and any workload may be the operator that installs a kind. So their refusals never do.
+    pub(super) fn are_held_back_by(&self, item: &Item<'_>) -> bool {
+        let is_incurable = match item.obstacle {
+            None | Some(Obstacle::Admission | Obstacle::Unserved | Obstacle::State) => false,
+            Some(Obstacle::Invalid) => !self.has(MUTATORS),
+            Some(Obstacle::Permission) => !self.has(PERMISSIONS),
+            Some(Obstacle::Mistake | Obstacle::Schema | Obstacle::Unavailable) => true,
+        };
+        is_incurable && !self.excuse(item)
+    }
+
+    fn has(&self, kinds: &[&str]) -> bool {
+        kinds.iter().any(|kind| self.kinds.contains(*kind))
+    }
+}
+
+fn is_service(entry: &Entry) -> bool {
+    entry.version.group.is_empty() && entry.kind == "Service"
+}
+
+/// The node ports and the address that a Service holds or asks for.
+fn allocations(service: &Value) -> BTreeSet<String> {
+    let spec = Service(service).spec();
+    let ports = spec.ports().map(ServicePort::node_port).chain([spec.health_check_node_port()]);
+    let ports = ports.filter(|port| *port != 0).map(|port| port.to_string());
+    let address = Some(spec.cluster_ip()).filter(|address| !matches!(*address, "" | "None"));
+    ports.chain(address.map(str::to_owned)).collect()
+}

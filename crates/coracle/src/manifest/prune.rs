@@ -1,0 +1,214 @@
+//! Finds the members of an ApplySet that have left its manifest. Every list is a request with the caller's permissions.
+
+use std::collections::BTreeSet;
+
+use coracle_api::json::{self, text};
+use coracle_api::name::dns_label;
+use coracle_api::typed::AnyObject;
+use coracle_api::{Reason, Registry, Status, percent};
+use serde_json::{Value, json};
+
+use super::apply_set::{ApplySet, Parent};
+use super::caller::Caller;
+use super::item::{self, Action, Identity, Item};
+use super::options::ApplyOptions;
+use super::served::{Discovery, Served};
+use super::{Entry, OBJECTS_MAX};
+
+/// The members in one answer. The annotations of each may take 256 KiB, and an answer has a limit.
+const PAGE_SIZE: usize = 50;
+/// The lookups and pages of one search. A parent could record thousands of kinds in thousands of namespaces.
+const LISTS_MAX: usize = 10_000;
+
+/// The members of a set that its manifest no longer has.
+#[derive(Default)]
+pub(super) struct Leftovers {
+    members: Vec<Leftover>,
+}
+
+struct Leftover {
+    entry: Entry,
+    uid: String,
+    /// Why the object must stay.
+    spared: Option<&'static str>,
+}
+
+/// One search for leftovers.
+struct Search<'a> {
+    caller: &'a Caller,
+    set: &'a ApplySet,
+    kept: Kept<'a>,
+    requests: usize,
+    found: Leftovers,
+}
+
+/// The objects of the manifest.
+#[derive(Default)]
+struct Kept<'a> {
+    identities: BTreeSet<Identity<'a>>,
+    /// An Event has two groups, but one uid.
+    uids: BTreeSet<&'a str>,
+    namespaces: BTreeSet<&'a str>,
+    /// Groups and kinds.
+    kinds: BTreeSet<(&'a str, &'a str)>,
+}
+
+impl Leftovers {
+    /// Lists the members in every kind and namespace that the parent had recorded, and leaves out the `applied` ones.
+    pub(super) async fn find(caller: &Caller, set: &ApplySet, applied: &[Item<'_>]) -> Result<Self, Status> {
+        let kept = Kept::new(&set.parent, applied);
+        let mut search = Search { caller, set, kept, requests: 0, found: Self::default() };
+        let namespaces = namespaces(set);
+        let mut discovery = Discovery::default();
+        for recorded in &set.earlier.kinds {
+            let (kind, group) = recorded.split_once('.').unwrap_or((recorded.as_str(), ""));
+            search.count_request()?;
+            // The objects of a deleted CRD are gone with it.
+            let Some(served) = discovery.any_version(caller, group, kind).await? else { continue };
+            if served.is_namespaced {
+                for namespace in &namespaces {
+                    search.list(&served, kind, Some(namespace)).await?;
+                }
+            } else {
+                search.list(&served, kind, None).await?;
+            }
+        }
+        Ok(search.found)
+    }
+
+    /// The deletions, in their order. Their indexes begin at `first`.
+    pub(super) fn pruned(&self, first: usize, options: &ApplyOptions) -> Vec<Item<'_>> {
+        let members = self.members.iter().zip(first..).filter(|(member, _)| member.spared.is_none());
+        let mut items: Vec<Item<'_>> = members.map(|(member, index)| member.item(index, options)).collect();
+        item::sort(&mut items);
+        items
+    }
+
+    /// The members that stay, each with the reason as a warning.
+    pub(super) fn spared(&self, first: usize, options: &ApplyOptions) -> Vec<Item<'_>> {
+        let mut items = Vec::new();
+        for (member, index) in self.members.iter().zip(first..) {
+            if let Some(why) = member.spared {
+                let mut item = member.item(index, options);
+                item.warn(&format!("not pruned, because {why}"));
+                items.push(item);
+            }
+        }
+        items
+    }
+
+    /// The failure of a search that stopped at its limit.
+    pub(super) fn overflow(&self) -> Option<Status> {
+        self.is_full().then(|| too_large(format!("one call prunes {OBJECTS_MAX} objects, so apply the file again")))
+    }
+
+    fn is_full(&self) -> bool {
+        self.members.len() >= OBJECTS_MAX
+    }
+}
+
+impl Leftover {
+    fn item(&self, index: usize, options: &ApplyOptions) -> Item<'_> {
+        Item::new(index, &self.entry, Action::Prune { uid: &self.uid }, options)
+    }
+}
+
+impl Search<'_> {
+    fn count_request(&mut self) -> Result<(), Status> {
+        self.requests += 1;
+        if self.requests > LISTS_MAX {
+            return Err(too_large(format!("finding the members of the ApplySet takes more than {LISTS_MAX} requests")));
+        }
+        Ok(())
+    }
+
+    async fn list(&mut self, served: &Served, kind: &str, namespace: Option<&str>) -> Result<(), Status> {
+        let path = served.path(namespace, "");
+        let first = format!("labelSelector={}&limit={PAGE_SIZE}", percent::encode(self.set.selector(), "-._"));
+        let mut query = first.clone();
+        while !self.found.is_full() {
+            self.count_request()?;
+            let page = match self.caller.list_metadata(&path, &query).await {
+                // The kind's CRD has just gone.
+                Err(status) if status.code == 404 => break,
+                page => page?,
+            };
+            for member in json::items(&page, "items") {
+                self.consider(served, kind, member)?;
+            }
+            match text(&page["metadata"], "continue") {
+                "" => break,
+                token => query = format!("{first}&continue={}", percent::encode(token, "-._")),
+            }
+        }
+        Ok(())
+    }
+
+    fn consider(&mut self, served: &Served, kind: &str, member: &Value) -> Result<(), Status> {
+        let metadata = &member["metadata"];
+        let names = json!({"name": metadata["name"], "namespace": metadata["namespace"]});
+        let object = json!({"apiVersion": served.version.to_string(), "kind": kind, "metadata": names});
+        let entry = Entry::new(&object, None).map_err(Status::internal)?;
+        let uid = text(metadata, "uid");
+        let is_kept =
+            self.kept.uids.contains(uid) || self.kept.identities.contains(&Identity::new(&entry, &entry.namespace));
+        if !is_kept && !self.found.is_full() {
+            let spared = self.reason_to_spare(&entry, member);
+            self.found.members.push(Leftover { entry, uid: uid.to_owned(), spared });
+        }
+        Ok(())
+    }
+
+    /// kubectl would delete these members, and with some of them the objects that it has just applied.
+    fn reason_to_spare(&self, entry: &Entry, member: &Value) -> Option<&'static str> {
+        let parent = &self.set.parent;
+        let metadata = AnyObject(member).metadata();
+        let mut owners = metadata.owner_references();
+        if metadata.uid() == parent.uid {
+            Some("it is the parent of the ApplySet")
+        } else if entry.is_namespace() && self.kept.namespaces.contains(entry.name.as_str()) {
+            Some("the ApplySet has objects in this namespace")
+        } else if entry.defines.is_some() && self.kept.needs_crd(&self.caller.view().registry(), &entry.name) {
+            Some("the ApplySet has objects of this CRD")
+        } else if owners.any(|owner| owner.controller() == Some(true) && owner.uid() != parent.uid) {
+            // Controllers copy labels, as from a Service to its EndpointSlices.
+            Some("a controller owns it")
+        } else {
+            None
+        }
+    }
+}
+
+impl<'a> Kept<'a> {
+    fn new(parent: &'a Parent, applied: &'a [Item<'_>]) -> Self {
+        let mut kept = Self::default();
+        let gvk = &parent.resource.gvk;
+        kept.namespaces.insert(&parent.namespace);
+        kept.kinds.insert((&*gvk.group_version.group, &*gvk.kind));
+        for item in applied {
+            let identity = Identity::new(item.entry, item.applied.namespace.as_deref().unwrap_or_default());
+            kept.identities.insert(identity);
+            kept.namespaces.insert(identity.namespace);
+            kept.kinds.insert((identity.group, identity.kind));
+            kept.uids.extend(item.written.as_ref().map(|written| written.uid.as_str()));
+        }
+        kept
+    }
+
+    fn needs_crd(&self, registry: &Registry, name: &str) -> bool {
+        let Some(definition) = registry.definition_named(name) else { return false };
+        let group = &*definition.group_resource.group;
+        let kind = text(&definition.names, "kind");
+        self.kinds.iter().any(|kept| kept.0 == group && kept.1 == kind)
+    }
+}
+
+/// The namespaces in which a set had members. A recorded text that is no namespace's name could lead to another path.
+fn namespaces(set: &ApplySet) -> BTreeSet<String> {
+    let recorded = set.earlier.namespaces.iter().chain([&set.parent.namespace]);
+    recorded.filter(|namespace| dns_label(namespace).is_empty()).cloned().collect()
+}
+
+fn too_large(message: String) -> Status {
+    Status::failure(413, Some(Reason::RequestEntityTooLarge), message)
+}

@@ -1,0 +1,188 @@
+//! The wait after the writes of a manifest. It ends when nothing more will happen: each object is ready, gone or at rest, or one has failed.
+//!
+//! The state is read directly. The caller has just received each of these objects, so the result reveals little.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::resources::{JOBS, PERSISTENT_VOLUME_CLAIMS, PODS};
+use coracle_api::typed::{PersistentVolumeClaim, Pod, StorageClass};
+use coracle_api::{ObjectKey, Revision, storage};
+use coracle_store::View;
+
+use super::caller::{Caller, Interrupted};
+use super::item::{Action, Item};
+use super::report::{FAILURES_MAX, Report, one_line};
+use crate::condition::{self, Progress};
+
+/// An object that is not ready or gone yet.
+struct Awaited {
+    /// Its position among the items.
+    position: usize,
+    key: ObjectKey,
+    /// The uid of a deleted object; `None` for an applied one.
+    deleted: Option<String>,
+    /// The revision of the store at the write, and later at the last look.
+    looked_at: Revision,
+    /// The object's revision that `progress` is about.
+    judged: Option<Revision>,
+    progress: Progress,
+}
+
+/// Waits for the written items, and tells each that is not ready why. The report has no objects.
+pub(super) async fn until_settled(caller: &Caller, items: &mut [Item<'_>], timeout: Duration) -> Report {
+    let mut open: Vec<Awaited> = items.iter().enumerate().filter_map(|(at, item)| Awaited::new(at, item)).collect();
+    let ended = caller.until(timeout, |view| has_ended(view, &mut open).then_some(())).await;
+    let view = caller.view();
+    let mut claims = Claims::default();
+    let mut unready = 0;
+    let mut goal = "gone";
+    for awaited in &open {
+        let item = &mut items[awaited.position];
+        let failure = match &awaited.progress {
+            Progress::Failed(why) => Some(why.clone()),
+            _ => None,
+        };
+        if let Some(why) = awaited.rest(&view, &mut claims) {
+            item.warn(&format!("not waited for, because {why}"));
+        } else if failure.is_some() || ended.is_err() {
+            let object = view.object(&awaited.key);
+            let explains = unready < FAILURES_MAX && object.is_some();
+            let why = if explains { caller.why(&awaited.key).await } else { None };
+            let why = why.or(failure).unwrap_or_else(|| condition::describe(object.map(|it| it.value(None)).as_ref()));
+            item.applied.unready = Some(one_line(&why));
+            unready += 1;
+            if awaited.deleted.is_none() {
+                goal = "ready";
+            }
+        }
+    }
+    let share = format!("{unready} of {} objects", items.len());
+    match ended {
+        _ if unready == 0 => Report::new(200, String::new()),
+        Ok(()) => Report::new(Report::FAILED, format!("{share} failed for good; the changes stay")),
+        Err(Interrupted::Stopped) => Report::new(503, "the member stopped during the wait; the changes stay".into()),
+        Err(Interrupted::Timeout) => {
+            let seconds = timeout.as_secs_f32();
+            Report::new(504, format!("{share} did not become {goal} within {seconds} s; the changes stay"))
+        }
+    }
+}
+
+/// Drops the objects that are done from `open`, and returns whether the wait is over.
+fn has_ended(view: &View, open: &mut Vec<Awaited>) -> bool {
+    open.retain_mut(|awaited| {
+        awaited.look(view);
+        awaited.progress != Progress::Met
+    });
+    if open.iter().any(|awaited| matches!(awaited.progress, Progress::Failed(_))) {
+        return true;
+    }
+    // Claims come last: a workload that is still pending may yet create their pods, and judging them reads all pods.
+    if open.iter().any(|awaited| awaited.progress == Progress::Pending && !awaited.is_applied_claim()) {
+        return false;
+    }
+    let mut claims = Claims::default();
+    open.iter().all(|awaited| awaited.rest(view, &mut claims).is_some())
+}
+
+impl Awaited {
+    fn new(position: usize, item: &Item<'_>) -> Option<Self> {
+        let written = item.written.as_ref()?;
+        Some(Self {
+            position,
+            key: written.key.clone(),
+            deleted: (item.action != Action::Apply).then(|| written.uid.clone()),
+            looked_at: written.revision,
+            judged: None,
+            progress: Progress::Pending,
+        })
+    }
+
+    fn look(&mut self, view: &View) {
+        let object = view.object(&self.key);
+        if let Some(deleted) = &self.deleted {
+            let uid = object.and_then(|object| object.metadata().uid.as_ref());
+            self.progress = uid.is_none_or(|uid| uid.as_str() != deleted.as_str()).into();
+            return;
+        }
+        if view.revision() < self.looked_at {
+            return;
+        }
+        match object {
+            Some(object) if self.judged == Some(object.revision()) => {}
+            Some(object) => {
+                self.judged = Some(object.revision());
+                self.progress = condition::of_applied(&self.key.resource, &object.value(None));
+            }
+            None => {
+                let deleted = || Progress::Failed("The object was deleted during the wait.".into());
+                self.progress = self.end_before_deletion(view).unwrap_or_else(deleted);
+            }
+        }
+        self.looked_at = view.revision();
+    }
+
+    /// How a Job or a pod had ended that is gone now. With `ttlSecondsAfterFinished: 0`, both may happen between two looks.
+    fn end_before_deletion(&self, view: &View) -> Option<Progress> {
+        let resource = &self.key.resource;
+        if *resource != JOBS && *resource != PODS {
+            return None;
+        }
+        let changes = view.changes_after(resource, self.looked_at).ok()?;
+        let deletions = changes.into_iter().filter(|change| change.new.is_none());
+        let last = deletions.filter_map(|change| change.old).find(|object| *object.key() == self.key)?;
+        Some(condition::of_deleted(resource, &last.value(None))).filter(|progress| *progress != Progress::Pending)
+    }
+
+    fn is_applied_claim(&self) -> bool {
+        self.deleted.is_none() && self.key.resource == PERSISTENT_VOLUME_CLAIMS
+    }
+
+    /// Why the object is at rest; `None` if it is not.
+    fn rest(&self, view: &View, claims: &mut Claims) -> Option<&'static str> {
+        match self.progress {
+            Progress::AtRest(why) => Some(why),
+            Progress::Pending if self.is_applied_claim() && claims.waits_for_a_pod(view, &self.key) => {
+                Some("the claim is bound when a pod first uses it")
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The claims that pods use in one view, by namespace. Each namespace is read once.
+#[derive(Default)]
+struct Claims {
+    used: BTreeMap<Arc<str>, BTreeSet<ObjectKey>>,
+}
+
+impl Claims {
+    /// Whether a claim's class binds it at its first pod, and no pod is on its way there.
+    fn waits_for_a_pod(&mut self, view: &View, key: &ObjectKey) -> bool {
+        let Some(claim) = view.object(key).map(|claim| claim.value(None)) else { return false };
+        let Some(class) = view.object(&storage::class_of(&claim)) else { return false };
+        let is_assigned = PersistentVolumeClaim(&claim).volume_key().is_some()
+            || PersistentVolumeClaim(&claim).metadata().annotations().get(storage::SELECTED_NODE).is_some();
+        if is_assigned || !StorageClass(&class.value(None)).waits_for_consumer() {
+            return false;
+        }
+        let used = self.used.entry(Arc::clone(&key.namespace)).or_insert_with(|| used_claims(view, &key.namespace));
+        !used.contains(key)
+    }
+}
+
+/// The claims of the pods that wait for the scheduler.
+fn used_claims(view: &View, namespace: &str) -> BTreeSet<ObjectKey> {
+    let mut used = BTreeSet::new();
+    for object in view.list(&PODS, Some(namespace)) {
+        if object.attribute(storage::attribute::CLAIMS).is_empty() || object.attribute("status.phase") != "Pending" {
+            continue;
+        }
+        if Pod(&object.value(None)).spec().scheduling_gates().is_empty() {
+            used.extend(storage::claims_of(object));
+        }
+    }
+    used
+}
