@@ -488,7 +488,9 @@ fn permit(plane: &DataPlane, from: &End, to: &End, port: u16, protocol: Protocol
 }
 
 fn permit_endpoint(plane: &DataPlane, from: &End, to: &Endpoint, protocol: Protocol) -> Result<(), OpenError> {
-    let end = to.pod.as_ref().map_or(End::Address(to.address), |(_, pod)| End::Pod(pod.clone()));
+    // A slice that is written by hand may name a pod of another cluster.
+    let own_pod = to.pod.as_ref().filter(|(node, pod)| plane.view().by_uid(pod).is_some() || is_of_member(plane, node));
+    let end = own_pod.map_or(End::Address(to.address), |(_, pod)| End::Pod(pod.clone()));
     permit(plane, from, &end, to.port, protocol)
 }
 

@@ -1,7 +1,7 @@
 //! NetworkPolicies: whether one end may open a connection to another, by the policies of a view. It opens nothing.
 //!
 //! A pod that no policy selects accepts and opens any connection. A selected pod needs a rule of one of its policies. Traffic from a node
-//! is always allowed, as in Kubernetes.
+//! is always allowed, as in Kubernetes. Where a policy or a pod cannot be read, the connection is denied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -28,17 +28,32 @@ pub(crate) enum End {
 
 /// Why a connection may not be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("NetworkPolicy {namespace}/{name} allows no such {direction} connection")]
-pub(crate) struct Denied {
-    namespace: String,
-    name: String,
-    direction: &'static str,
+pub(crate) enum Denied {
+    #[error("NetworkPolicy {namespace}/{name} allows no such {direction} connection")]
+    ByPolicy { namespace: String, name: String, direction: &'static str },
+    #[error("the pod was deleted, so the NetworkPolicies for its {direction} are not known")]
+    UnknownPod { direction: &'static str },
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Policy {
     spec: Spec,
+}
+
+impl Policy {
+    /// Decodes a policy. One that cannot be decoded selects all pods of its namespace in both directions, and allows nothing.
+    fn of(view: &View, object: &Arc<Object>) -> Arc<Self> {
+        view.decode(object).unwrap_or_else(|| {
+            let policy_types = Some(vec!["Ingress".to_owned(), "Egress".to_owned()]);
+            Arc::new(Self { spec: Spec { policy_types, ..Spec::default() } })
+        })
+    }
+
+    fn covers(&self, direction: &str) -> bool {
+        let is_of_type = |types: &Vec<String>| types.iter().any(|kind| kind.eq_ignore_ascii_case(direction));
+        self.spec.policy_types.as_ref().map_or(direction == "ingress", is_of_type)
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -115,6 +130,10 @@ pub(crate) fn check(view: &View, from: &End, to: &End, port: u16, protocol: Prot
     if view.count(&NETWORK_POLICIES, None) == 0 || from == to {
         return Ok(());
     }
+    if *from != End::Node && *to != End::Node {
+        check_is_known(view, from, "egress")?;
+        check_is_known(view, to, "ingress")?;
+    }
     let (source, target) = (seen(view, from), seen(view, to));
     let asked = Asked { view, target: target.as_ref(), port, protocol };
     if let Some(source) = &source {
@@ -126,6 +145,15 @@ pub(crate) fn check(view: &View, from: &End, to: &End, port: u16, protocol: Prot
         let other =
             Other { pod: source.as_ref(), address: source.as_ref().map_or_else(|| address_of(from), Seen::address) };
         asked.direction("ingress", target, &other, matches!(from, End::Node))?;
+    }
+    Ok(())
+}
+
+/// A pod runs on for a while after a forced deletion. Its namespace and labels are gone then, so any policy might be about it.
+fn check_is_known(view: &View, end: &End, direction: &'static str) -> Result<(), Denied> {
+    let is_unknown = matches!(end, End::Pod(uid) if view.by_uid(uid).is_none());
+    if is_unknown && view.list(&NETWORK_POLICIES, None).any(|policy| Policy::of(view, policy).covers(direction)) {
+        return Err(Denied::UnknownPod { direction });
     }
     Ok(())
 }
@@ -165,12 +193,9 @@ fn policies<'a>(
     direction: &'a str,
 ) -> impl Iterator<Item = (&'a ObjectKey, Arc<Policy>)> + 'a {
     view.list(&NETWORK_POLICIES, Some(&pod.key().namespace))
-        .filter_map(|object| Some((object.key(), view.decode::<Policy>(object)?)))
+        .map(move |object| (object.key(), Policy::of(view, object)))
         .filter(move |(_, policy)| {
-            let spec = &policy.spec;
-            let is_of_type = |types: &Vec<String>| types.iter().any(|kind| kind.eq_ignore_ascii_case(direction));
-            spec.policy_types.as_ref().map_or(direction == "ingress", is_of_type)
-                && selects(&spec.pod_selector, &pod.metadata().labels)
+            policy.covers(direction) && selects(&policy.spec.pod_selector, &pod.metadata().labels)
         })
 }
 
@@ -193,7 +218,7 @@ impl Asked<'_> {
             if is_node || rules.iter().flatten().any(allowed) {
                 return Ok(());
             }
-            denied.get_or_insert_with(|| Denied {
+            denied.get_or_insert_with(|| Denied::ByPolicy {
                 namespace: key.namespace.to_string(),
                 name: key.name.to_string(),
                 direction,

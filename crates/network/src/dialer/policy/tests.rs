@@ -224,3 +224,16 @@ fn the_rules_of_policies_are_addresses_and_ports() {
         pods_in(&view, |address| address != IpAddr::from([10, 42, 0, 3])).map(|(_, at)| at).collect();
     assert_eq!(here, [IpAddr::V4(address(2)), address(1).into()], "those of the host's network are the host");
 }
+
+#[test]
+fn a_pod_that_runs_on_after_its_forced_deletion_does_not_escape_the_policies() {
+    let isolate = |direction: &str| [json!({"podSelector": {}, "policyTypes": [direction]})];
+    check_all(&isolate("Egress"), &["!deleted > 192.0.2.1:80", "!deleted > other-web:80", "other-web > deleted:80"]);
+    check_all(&isolate("Ingress"), &["!other-web > deleted:80", "node > deleted:80", "deleted > 192.0.2.1:80"]);
+}
+
+#[test]
+fn a_policy_that_cannot_be_decoded_isolates_its_namespace() {
+    let unreadable = json!({"podSelector": {}, "ingress": [{"ports": [{"port": 1, "endPort": 70_000}]}]});
+    check_all(&[unreadable], &["!other-web > shop-db:80", "!shop-db > 192.0.2.1:80", "other-web > 192.0.2.1:80"]);
+}
