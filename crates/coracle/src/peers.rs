@@ -131,6 +131,7 @@ impl Peers {
     /// The list of members is this now, and so is Raft's configuration.
     pub(crate) fn list(&self, records: Vec<MemberRecord>, group: &Membership) {
         if let Some(network) = self.network.get() {
+            network.roster.forget_pruned(&records);
             network.roster.update(records);
             network.roster.regroup(group.members());
             network.connect_ahead();

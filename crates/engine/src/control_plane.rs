@@ -16,7 +16,7 @@ use coracle_raft as raft;
 use coracle_store::{Entry, Store, StoreOptions, View};
 
 use crate::autopilot::{self, Autopilot, AutopilotOptions};
-use crate::feature_level::Levels;
+use crate::feature_level::{Levels, OWN_PROPOSAL};
 use crate::forward::{Accepted, Forwards};
 use crate::key_value_gc::Removal;
 use crate::leader::Leader;
@@ -564,6 +564,9 @@ impl ControlPlane {
             return;
         }
         self.next_look = now.mono + autopilot::LOOK_EVERY;
+        if let Some(pruning) = MemberRecord::prune(&self.view, self.membership()) {
+            self.take(now, Input::Submit(OWN_PROPOSAL, pruning), out);
+        }
         let (records, status) = (MemberRecord::all(&self.view), self.raft.status());
         let settings = self.view.typed::<SettingsObject>(&ClusterSettings::key());
         let silence = settings.map(|object| Duration::from_secs(object.spec.voter_silence_seconds));

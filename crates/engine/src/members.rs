@@ -2,18 +2,20 @@
 //!
 //! Each member is a stored object of Coracle's own resource. So replication, forwarding, snapshots, digests and watches need no
 //! special code for it. Raft knows only ids, and the leader makes its group match this list ([`crate::Autopilot`]). A removed
-//! member stays in the list, so peers recognize it and never reuse its id.
+//! member stays in the list for a long time, so that peers can tell it of its removal. No id is used twice.
 
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, canonical_json};
-use coracle_raft::MemberId;
+use coracle_raft::{MemberId, Membership, Suffrage};
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// The resource of the list.
 pub const MEMBERS: GroupResource = GroupResource::builtin("coracle.dev", "members");
-/// How many members the list has at most, removed ones among them.
+/// How many members a cluster has at most. Removed members do not count.
 pub const MEMBERS_MAX: usize = 1000;
+/// How many removed members the list keeps. Peers refuse an earlier one as unknown.
+const REMOVED_KEPT_MAX: usize = 1000;
 
 /// A member's desired role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,14 +73,31 @@ impl MemberRecord {
 
     /// The id for a new member. If two callers choose the same id, only one [`Self::create`] succeeds.
     pub fn next_id(view: &View) -> MemberId {
-        let last = Self::all(view).last().map_or(0, |record| record.id.0);
-        MemberId(last + 1)
+        MemberId(highest_id(view).0 + 1)
     }
 
-    /// Adds the member, unless its id is taken; none when the list is full.
+    /// Adds the member, unless its id is taken. `None` if the cluster has [`MEMBERS_MAX`] members.
     pub fn create(&self, view: &View) -> Option<Transaction> {
-        let full = view.list(&MEMBERS, None).count() >= MEMBERS_MAX;
-        (!full).then(|| self.write(Precondition::Absent(key(self.id))))
+        let members = Self::all(view).iter().filter(|record| record.wants != Wants::Removed).count();
+        (members < MEMBERS_MAX).then(|| self.write(Precondition::Absent(key(self.id))))
+    }
+
+    /// Deletes the records of the earliest removals beyond [`REMOVED_KEPT_MAX`]. `None` if there are none.
+    pub(crate) fn prune(view: &View, group: &Membership) -> Option<Transaction> {
+        if view.count(&MEMBERS, None) <= REMOVED_KEPT_MAX {
+            return None;
+        }
+        let mut removed = Self::all(view);
+        removed.retain(|record| record.wants == Wants::Removed);
+        let surplus = removed.len().saturating_sub(REMOVED_KEPT_MAX);
+        // The next id follows from the highest one, and a member leaves the Raft group only by its record.
+        let highest = highest_id(view);
+        removed.retain(|record| record.id != highest && group.suffrage(record.id) == Suffrage::Outside);
+        // The removal is the last write of a record.
+        removed.sort_by_cached_key(|record| view.object(&key(record.id)).map(|object| object.revision()));
+        let writes: Vec<Write> =
+            removed.iter().take(surplus).map(|record| Write::Delete { key: key(record.id) }).collect();
+        (!writes.is_empty()).then(|| Transaction { writes, ..Transaction::default() })
     }
 
     /// Updates the member, conditional on the view. `None` if the member is unlisted or removed.
@@ -102,6 +121,12 @@ impl MemberRecord {
     fn read(object: &Object) -> Option<Self> {
         serde_json::from_value(object.value(None).get("spec")?.clone()).ok()
     }
+}
+
+/// The highest id in the list, or 0. It comes from the names, so that a record that cannot be decoded keeps its id.
+fn highest_id(view: &View) -> MemberId {
+    let ids = view.list(&MEMBERS, None).filter_map(|object| object.key().name.parse::<u64>().ok());
+    MemberId(ids.max().unwrap_or(0))
 }
 
 fn key(id: MemberId) -> ObjectKey {
@@ -142,5 +167,21 @@ mod tests {
         assert_eq!(MemberRecord::next_id(&view), MemberId(11));
         assert_eq!(first.update(&view), None, "who was removed does not come back");
         assert_eq!(record(2, Wants::Auto).update(&view), None);
+    }
+
+    #[test]
+    fn the_earliest_removals_are_forgotten_except_the_highest_id_and_members_of_the_group() {
+        let mut store = Store::new(StoreOptions::default());
+        let highest = REMOVED_KEPT_MAX as u64 + 2;
+        let removal = |id| MemberRecord { wants: Wants::Removed, ..MemberRecord::voter(MemberId(id)) }.replace();
+        let transactions = (1..=highest).rev().map(removal).collect();
+        store.apply(1, &Entry { transactions, ..Entry::at(Timestamp::EPOCH) });
+        let group = Membership::of_voters(&[MemberId(highest - 1)]);
+
+        let pruning = MemberRecord::prune(&store.view(), &group).unwrap();
+        assert_eq!(pruning.writes, [highest - 2, highest - 3].map(|id| Write::Delete { key: key(MemberId(id)) }));
+        store.apply(1, &Entry { transactions: vec![pruning], ..Entry::at(Timestamp::EPOCH) });
+        assert_eq!(MemberRecord::prune(&store.view(), &group), None);
+        assert_eq!(MemberRecord::next_id(&store.view()), MemberId(highest + 1));
     }
 }

@@ -27,7 +27,7 @@ use crate::{Error, ErrorKind, presence};
 /// How long the member that is asked may take.
 const CONNECT_WAIT: Duration = Duration::from_secs(7);
 const ANSWER_WAIT: Duration = Duration::from_mins(1);
-/// The longest answer: a list of a thousand members.
+/// The longest answer: a list of a thousand members, and as many removed ones.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// A name in the certificate of every API server, at any address.
 const NAME: &str = "coracle";

@@ -2,7 +2,7 @@
 //!
 //! The replicated list is authoritative. Addresses are hints, learned from connecting peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::RwLock;
 
@@ -52,6 +52,23 @@ impl Roster {
             }
         }
         drop(records);
+        self.changed.send_replace(());
+    }
+
+    /// Takes note of the records that the cluster has pruned from its stored list.
+    ///
+    /// Ids only rise, so a list that has a higher id is no older than a record that it lacks. This member may have slept through that
+    /// removal. So the record first counts as removed, which closes its connections, and goes with the next list.
+    pub(crate) fn forget_pruned(&self, list: &[MemberRecord]) {
+        let listed: BTreeSet<MemberId> = list.iter().map(|record| record.id).collect();
+        let is_pruned = |id: &MemberId| listed.last().is_some_and(|highest| id < highest) && !listed.contains(id);
+        let mut records = self.records.write().expect(UNBROKEN);
+        records.retain(|id, record| !(is_pruned(id) && record.wants == Wants::Removed));
+        for record in records.values_mut().filter(|record| is_pruned(&record.id)) {
+            record.wants = Wants::Removed;
+        }
+        drop(records);
+        self.hints.write().expect(UNBROKEN).retain(|id, _| !is_pruned(id));
         self.changed.send_replace(());
     }
 
@@ -209,6 +226,19 @@ mod tests {
         roster.regroup(vec![MemberId(1)]);
         assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Removed);
         assert!(roster.is_removed(MemberId(2)));
+    }
+
+    #[test]
+    fn a_member_whose_record_was_pruned_is_refused_even_if_its_removal_was_missed() {
+        let roster = Roster::default();
+        roster.update(vec![record(1, Wants::Auto), record(2, Wants::Worker), record(4, Wants::Worker)]);
+        roster.regroup(vec![MemberId(1)]);
+        let list = [record(1, Wants::Auto), record(3, Wants::Removed)];
+        roster.forget_pruned(&list);
+        assert_eq!(roster.verdict(MemberId(2), "key 2"), Verdict::Removed);
+        assert_eq!(roster.verdict(MemberId(4), "key 4"), Verdict::Known, "it joined after that list");
+        roster.forget_pruned(&list);
+        assert_eq!(roster.records(), [record(1, Wants::Auto), record(4, Wants::Worker)]);
     }
 
     #[test]
