@@ -16,6 +16,7 @@ tests! {
     the_token_of_a_secret_ends_with_its_secret_its_account_or_the_keys: [Kubectl],
     a_removal_revokes_the_members_token_and_join_tokens_and_no_others: [Kubectl, Members(3)],
     a_revoked_user_loses_open_connections_and_can_be_added_again: [Kubectl],
+    a_member_that_starts_without_a_majority_does_not_trust_a_revoked_certificate: [Members(2)],
     nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys: [Kubectl, Members(3)],
     pods_members_and_backups_carry_on_with_new_keys: [Kubectl, Members(3)],
     members_of_one_process_replace_their_keys_in_memory: [Kubectl],
@@ -127,6 +128,24 @@ fn a_revoked_user_loses_open_connections_and_can_be_added_again() {
     for valid in [joe, again] {
         read_secret(&cluster, &valid, &[]).ok();
     }
+}
+
+fn a_member_that_starts_without_a_majority_does_not_trust_a_revoked_certificate() {
+    let mut desk = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    let mut laptop = desk.joined(&token(&desk), &["--name", "laptop", "--nodes", "0"]);
+    laptop.coracle(&["user", "add", "jane", "--group", "system:masters", "--output", "jane"]).ok();
+    // The laptop misses the revocation.
+    laptop.signal("KILL");
+    desk.coracle(&["user", "revoke", "jane"]).ok();
+    desk.signal("KILL");
+    laptop.begin(program(laptop.directory()), &["up", "--nodes", "0"]);
+    let ask = |kubeconfig: &Path, method, path| Http::without_retries(kubeconfig).send(method, path, "", Vec::new());
+    eventually("the administrator's token works without the cluster", || {
+        let answer = ask(&laptop.kubeconfig(), "GET", "/coracle/v1/members")?;
+        if answer.code == 200 { Ok(()) } else { Err(answer.text) }
+    });
+    let answer = ask(&laptop.path("jane"), "POST", "/coracle/v1/shutdown").expect("the member answers");
+    assert_eq!(answer.code, 503, "{}", answer.text);
 }
 
 fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {

@@ -41,6 +41,7 @@ impl Authenticator {
         if let Some(credential) = trust.administrator(token) {
             return Ok((UserInfo::admin(ADMIN), Some(credential)));
         }
+        trust.check_keys()?;
         let why = match trust.identity.token_key.verify(token) {
             Some(claims) => match service_account::user_of(&claims, view, now, (&self.issuer, &[&self.issuer])) {
                 Ok((user, _)) => return Ok((user, Some(Credential::new(&trust.identity, Holder::ServiceAccount)))),
@@ -63,7 +64,8 @@ impl Authenticator {
                 Ok(json!({ "user": { "username": user.name, "uid": user.uid, "groups": user.groups } }))
             }
             Callout::CheckToken { token } => {
-                Ok(key.verify(&token).map_or(Value::Null, |claims| json!({ "claims": claims })))
+                let claims = key.verify(&token).filter(|_| trust.check_keys().is_ok());
+                Ok(claims.map_or(Value::Null, |claims| json!({ "claims": claims })))
             }
             other => Err(Status::internal(format!("this server does not support {other:?}"))),
         }

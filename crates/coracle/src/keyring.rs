@@ -1,14 +1,14 @@
 //! The keys that a process signs with and the credentials that it accepts. Both follow the replicated state.
 //!
 //! The state has them as objects beside the cluster's record, which no API serves: the newest keys, the revocations, and the digest of
-//! each member's administrator's token.
+//! each member's administrator's token. An object that cannot be decoded never counts as absent: see [`Unreadable`].
 
 pub(crate) mod changes;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use coracle_api::{Attributes, ObjectKey, Reason, Revision, Status, canonical_json};
+use coracle_api::{Attributes, Object, ObjectKey, Reason, Revision, Status, canonical_json};
 use coracle_disk::DataDirectory;
 use coracle_engine::{CLUSTERS, MEMBERS, MemberRecord};
 use coracle_raft::MemberId;
@@ -33,6 +33,36 @@ struct Revocations {
     last: u64,
     /// For each user, the last revision whose certificates are revoked.
     users: BTreeMap<String, u64>,
+}
+
+impl Revocations {
+    /// The stored revocations. A cluster that has revoked nothing has none.
+    fn of(view: &View) -> Result<Self, Unreadable> {
+        read::<Self>(view, REVOCATIONS).map(Option::unwrap_or_default).map_err(|_| Unreadable::Revocations)
+    }
+}
+
+/// A stored object that cannot be decoded. The member refuses every credential that the object might have revoked.
+///
+/// A replacement of the keys writes both objects anew, and ends all those credentials.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Unreadable {
+    #[error(
+        "the cluster's list of revoked users cannot be read, so all client certificates are refused; \
+         run `coracle keys replace` on a member, and add the users again"
+    )]
+    Revocations,
+    #[error(
+        "the cluster's newest keys cannot be read, so each member accepts only its own administrator's token; \
+         run `coracle keys replace` on a member"
+    )]
+    Keys,
+}
+
+impl From<Unreadable> for Status {
+    fn from(unreadable: Unreadable) -> Self {
+        Self::failure(401, Some(Reason::Unauthorized), format!("Unauthorized: {unreadable}"))
+    }
 }
 
 /// A member's administrator's token.
@@ -69,6 +99,11 @@ impl Credential {
     pub(crate) fn new(identity: &Identity, holder: Holder) -> Self {
         Self { generation: identity.generation(), holder }
     }
+
+    /// Whether it is a client certificate.
+    pub(crate) fn is_certificate(&self) -> bool {
+        matches!(self.holder, Holder::User { .. })
+    }
 }
 
 /// The keys and the accepted credentials at one revision.
@@ -82,6 +117,8 @@ pub(crate) struct Trust {
     /// The members by the digests of their tokens.
     administrators: BTreeMap<String, MemberId>,
     revocations: Revocations,
+    /// The object that cannot be decoded. If both cannot, it is the keys, which refuse more.
+    pub(crate) unreadable: Option<Unreadable>,
     /// The precondition that the revocations are still these.
     unchanged: Precondition,
     /// The last change of the state that this value follows.
@@ -96,46 +133,70 @@ impl Trust {
             identity,
             administrators: BTreeMap::new(),
             revocations: Revocations::default(),
+            unreadable: None,
             unchanged: Precondition::Absent(key(REVOCATIONS)),
             seen: Revision(0),
         }
     }
 
     fn after(&self, view: &View, seen: Revision) -> Result<Self, Error> {
-        let identity = match read::<Replacement>(view, KEYS) {
-            Some(keys) if keys.generation > self.identity.generation() => Arc::new(self.identity.replaced_by(keys)?),
+        let keys = read::<Replacement>(view, KEYS);
+        let revocations = Revocations::of(view);
+        let unreadable = if keys.is_err() { Some(Unreadable::Keys) } else { revocations.as_ref().err().copied() };
+        if let Some(why) = unreadable.filter(|_| unreadable != self.unreadable) {
+            tracing::error!("{why}");
+        }
+        let identity = match keys {
+            Ok(Some(keys)) if keys.generation > self.identity.generation() => {
+                Arc::new(self.identity.replaced_by(keys)?)
+            }
             _ => Arc::clone(&self.identity),
         };
         let token = |member: MemberRecord| {
-            let token: Administrator = read(view, &administrator(member.id))?;
+            // An unreadable token admits no client, and its member publishes it again.
+            let token: Administrator = read(view, &administrator(member.id)).ok()??;
             let is_current = token.generation == identity.generation() && token.member_key == member.identity;
             (is_current && member.wants.is_full()).then_some((token.digest, member.id))
         };
         let administrators = MemberRecord::all(view).into_iter().filter_map(token).collect();
-        let (revocations, unchanged) = (read(view, REVOCATIONS).unwrap_or_default(), unchanged(view, REVOCATIONS));
-        Ok(Self { administrators, revocations, unchanged, seen, ..Self::new(identity) })
+        Ok(Self {
+            administrators,
+            revocations: revocations.unwrap_or_default(),
+            unreadable,
+            unchanged: unchanged(view, REVOCATIONS),
+            seen,
+            ..Self::new(identity)
+        })
     }
 
     /// The credential of a bearer token, if it is an administrator's.
     pub(crate) fn administrator(&self, token: &str) -> Option<Credential> {
         let credential = Credential::new(&self.identity, Holder::Administrator(fingerprint(token.as_bytes())));
-        self.accepts(&credential).then_some(credential)
+        self.check(&credential).is_ok().then_some(credential)
     }
 
-    fn accepts(&self, credential: &Credential) -> bool {
-        credential.generation == self.identity.generation()
-            && match &credential.holder {
-                Holder::Administrator(digest) => *digest == self.own || self.administrators.contains_key(digest),
-                Holder::User { name, signed_at } => {
-                    self.revocations.users.get(name).is_none_or(|last| signed_at.0 > *last)
-                }
-                Holder::ServiceAccount => true,
-            }
-    }
-
-    /// 401 for a revoked credential.
+    /// 401 for a credential that is revoked, or may be.
     pub(crate) fn check(&self, credential: &Credential) -> Result<(), Status> {
-        self.accepts(credential).then_some(()).ok_or_else(revoked)
+        let is_valid = match (&credential.holder, self.unreadable) {
+            (Holder::Administrator(digest), _) if *digest == self.own => true,
+            (_, Some(why @ Unreadable::Keys)) | (Holder::User { .. }, Some(why)) => return Err(why.into()),
+            (Holder::Administrator(digest), _) => self.administrators.contains_key(digest),
+            (Holder::User { name, signed_at }, None) => {
+                self.revocations.users.get(name).is_none_or(|last| signed_at.0 > *last)
+            }
+            (Holder::ServiceAccount, _) => true,
+        };
+        if is_valid && credential.generation == self.identity.generation() { Ok(()) } else { Err(revoked()) }
+    }
+
+    /// 401 if the keys may have been replaced by ones that this member cannot read.
+    pub(crate) fn check_keys(&self) -> Result<(), Status> {
+        if self.unreadable == Some(Unreadable::Keys) { Err(Unreadable::Keys.into()) } else { Ok(()) }
+    }
+
+    /// Whether this value and the view have the same revocations.
+    pub(crate) fn has_revocations_of(&self, view: &View) -> bool {
+        self.unchanged == unchanged(view, REVOCATIONS)
     }
 
     /// A precondition that fails behind any revocation that this value lacks.
@@ -209,8 +270,8 @@ impl Keyring {
         let (mut trust, credential) = (self.subscribe(), credential.clone());
         // Tokio's budget would let a busy request run on without a look at this future.
         tokio::task::coop::unconstrained(async move {
-            let _ = trust.wait_for(|trust| !trust.accepts(&credential)).await;
-            revoked()
+            let ended = trust.wait_for(|trust| trust.check(&credential).is_err()).await;
+            ended.ok().and_then(|trust| trust.check(&credential).err()).unwrap_or_else(revoked)
         })
     }
 
@@ -230,7 +291,20 @@ impl Keyring {
 /// Adds the revocation of a member's token to the transaction that removes the member.
 pub(crate) fn revoke_member(view: &View, member: MemberId, removal: &mut Transaction) {
     removal.writes.push(Write::Delete { key: key(&administrator(member)) });
-    put_revocations(view, read::<Revocations>(view, REVOCATIONS).unwrap_or_default().users, removal);
+    match Revocations::of(view) {
+        Ok(revocations) => put_revocations(view, revocations.users, removal),
+        Err(_) => touch_revocations(view, removal),
+    }
+}
+
+/// Changes only the metadata of an unreadable list. A new list would accept the revoked users again, but lagging members need a change.
+fn touch_revocations(view: &View, transaction: &mut Transaction) {
+    let Some(stored) = view.object(&key(REVOCATIONS)) else { return };
+    let mut list = stored.value(None);
+    list["metadata"]["generation"] = view.revision().0.into();
+    let body = Object::body_of(&mut list);
+    transaction.preconditions.push(unchanged(view, REVOCATIONS));
+    transaction.writes.push(Write::Put { key: key(REVOCATIONS), body, attributes: Attributes::new() });
 }
 
 fn put_revocations(view: &View, users: BTreeMap<String, u64>, transaction: &mut Transaction) {
@@ -257,11 +331,15 @@ fn unchanged(view: &View, name: &str) -> Precondition {
     }
 }
 
-fn read<T: DeserializeOwned>(view: &View, name: &str) -> Option<T> {
-    serde_json::from_value(view.object(&key(name))?.value(None).get_mut("spec")?.take()).ok()
+/// The contents of an object; `None` if it is absent.
+fn read<T: DeserializeOwned>(view: &View, name: &str) -> Result<Option<T>, serde_json::Error> {
+    view.object(&key(name)).map(|object| serde_json::from_value(object.value(None)["spec"].take())).transpose()
 }
 
 fn put(name: &str, spec: &impl Serialize) -> Write {
     let body = json!({"metadata": {"name": name}, "spec": spec});
     Write::Put { key: key(name), body: canonical_json(&body).into(), attributes: Attributes::new() }
 }
+
+#[cfg(test)]
+mod tests;

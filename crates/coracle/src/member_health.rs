@@ -13,6 +13,7 @@ use coracle_why::{Certificate, Machine, Member, Members, Role};
 use crate::api_server::ApiServer;
 use crate::http::HttpServer;
 use crate::peers::MemberReport;
+use crate::settings;
 use crate::tls::ServerCertificate;
 
 /// The label of a full member's Node. `kubectl get nodes` shows it as the role.
@@ -78,7 +79,21 @@ impl HttpServer {
             let (version, clock_offset, unreachable_at) = (None, None, None);
             Member { id: id.0, name, role, votes, address, version, away_since, clock_offset, unreachable_at }
         };
-        Members::new(own.0, records.into_iter().map(member).collect())
+        self.with_state_warnings(Members::new(own.0, records.into_iter().map(member).collect()))
+    }
+
+    /// Adds the warnings that follow from the cluster's state, not from the connections.
+    fn with_state_warnings(&self, mut members: Members) -> Members {
+        let view = self.replica.view();
+        if let Some(why) = self.api.keyring.trust().unreadable {
+            members.warnings.push(format!("Authentication is restricted: {why}."));
+        }
+        if settings::are_unreadable(&view) {
+            let warning = "The cluster's settings cannot be read, so the strictest pod security applies and external IPs are denied. \
+                           Set them again with `coracle settings`.";
+            members.warnings.push(warning.into());
+        }
+        members
     }
 
     /// The members, after a question to each. A member that has just fallen silent delays the answer by two seconds.
@@ -96,7 +111,7 @@ impl HttpServer {
                 }
             }
         });
-        Members::new(own, futures_util::future::join_all(asked).await)
+        self.with_state_warnings(Members::new(own, futures_util::future::join_all(asked).await))
     }
 
     /// The disk and the certificates of this member.

@@ -1,6 +1,6 @@
 //! Reads and writes the cluster-wide settings in the replicated state.
 
-use coracle_api::settings::ClusterSettings;
+use coracle_api::settings::{ClusterSettings, SettingsObject};
 use coracle_api::{Attributes, Status, canonical_json};
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::Value;
@@ -28,11 +28,17 @@ pub(crate) async fn change(replica: &Replica, asked: &[u8]) -> Result<ClusterSet
         let settings: ClusterSettings =
             serde_json::from_value(value).map_err(|error| Status::bad_request(error.to_string()))?;
         settings.check().map_err(Status::bad_request)?;
-        if settings == view.settings() || replica.propose(put(&view, &settings)).await?.is_ok() {
+        let is_stored = settings == view.settings() && !are_unreadable(&view);
+        if is_stored || replica.propose(put(&view, &settings)).await?.is_ok() {
             return Ok(settings);
         }
     }
     Err(Status::internal("other clients keep changing the settings; try again"))
+}
+
+/// Whether the stored settings cannot be decoded. See [`View::settings`] for the values that apply then.
+pub(crate) fn are_unreadable(view: &View) -> bool {
+    view.object(&ClusterSettings::key()).is_some_and(|stored| view.decode::<SettingsObject>(stored).is_none())
 }
 
 fn put(view: &View, settings: &ClusterSettings) -> Transaction {
@@ -43,4 +49,32 @@ fn put(view: &View, settings: &ClusterSettings) -> Transaction {
     };
     let put = Write::Put { key, body: canonical_json(&settings.body()).into(), attributes: Attributes::new() };
     Transaction { preconditions: vec![precondition], writes: vec![put], ..Transaction::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::{Cluster, ClusterClock};
+
+    #[tokio::test(start_paused = true)]
+    async fn unreadable_settings_admit_no_privileged_pod_until_they_are_set_again() {
+        const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: p},
+            spec: {hostNetwork: true, containers: [{name: c, image: i}]}}";
+        let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(0).start().await.unwrap();
+        let server = cluster.server();
+        let body =
+            json!({"metadata": {"name": "cluster"}, "spec": {"podSecurity": "baseline", "nodeGraceSeconds": "x"}});
+        let key = ClusterSettings::key();
+        let put = Write::Put { key, body: canonical_json(&body).into(), attributes: Attributes::new() };
+        server.replica.propose(Transaction { writes: vec![put], ..Transaction::default() }).await.unwrap().unwrap();
+
+        let refusal = cluster.apply(POD).await.unwrap_err().to_string();
+        assert!(refusal.contains("violates PodSecurity"), "{refusal}");
+        assert!(cluster.member_health().warnings.concat().contains("`coracle settings`"));
+        change(&server.replica, br#"{"podSecurity": "privileged"}"#).await.unwrap();
+        cluster.apply(POD).await.unwrap();
+        assert_eq!(cluster.member_health().warnings, [""; 0]);
+    }
 }

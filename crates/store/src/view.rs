@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::{fmt, iter};
 
-use coracle_api::settings::{ClusterSettings, SettingsObject};
+use coracle_api::settings::{ClusterSettings, PodSecurityLevel, SettingsObject};
 use coracle_api::{GroupResource, Object, ObjectKey, Registry, Revision, Uid};
 use coracle_base::Timestamp;
 use serde::de::DeserializeOwned;
@@ -219,9 +219,18 @@ impl View {
     }
 
     /// The cluster's settings, or their defaults while none are stored.
+    ///
+    /// If the stored ones cannot be decoded, those about security have their strictest values, because the defaults allow the most.
     pub fn settings(&self) -> ClusterSettings {
-        self.typed::<SettingsObject>(&ClusterSettings::key())
-            .map_or_else(ClusterSettings::default, |object| object.spec)
+        let Some(stored) = self.object(&ClusterSettings::key()) else { return ClusterSettings::default() };
+        match self.decode::<SettingsObject>(stored) {
+            Some(object) => object.spec,
+            None => ClusterSettings {
+                pod_security: PodSecurityLevel::Restricted,
+                deny_service_external_ips: true,
+                ..ClusterSettings::default()
+            },
+        }
     }
 
     /// Applies a transaction to this state as a dry run, without checking the leader's term.

@@ -112,7 +112,7 @@ impl Http {
         Self::of(connect(kubeconfig, token))
     }
 
-    pub(super) fn without_retries(kubeconfig: &Path) -> Self {
+    pub(crate) fn without_retries(kubeconfig: &Path) -> Self {
         Self::of(connect_without_retries(kubeconfig))
     }
 

@@ -64,11 +64,13 @@ pub(super) async fn serve(
     let mut request = Request::new(method(&parts.method)?, path, user.clone());
     request.headers = passed_headers(&parts.headers);
     let check = || check_path(&server.api.options, &server.replica.view(), &request);
-    if !server.replica.is_current() && (!WITHOUT_STATE.contains(&path) || check().is_err()) {
+    let credential = parts.extensions.get::<Credential>();
+    // Only the state says whether a certificate is revoked.
+    let needs_state = !WITHOUT_STATE.contains(&path) || credential.is_some_and(Credential::is_certificate);
+    if !server.replica.is_current() && (needs_state || check().is_err()) {
         server.replica.read().await?;
     }
     let user = check()?;
-    let credential = parts.extensions.get::<Credential>();
     if parts.method != Method::GET && (REVOKING.contains(&path) || GRANTING.contains(&path)) {
         server.replica.read().await?;
         credential.map(|credential| server.api.keyring.trust().check(credential)).transpose()?;

@@ -9,7 +9,7 @@ use coracle_engine::{ClusterRecord, MemberRecord, Published as _};
 use coracle_raft::{MemberId, Suffrage};
 use coracle_store::Transaction;
 
-use super::{Administrator, KEYS, Keyring, REVOCATIONS, Revocations, administrator, put, put_revocations, read};
+use super::{Administrator, KEYS, Keyring, Revocations, administrator, put, put_revocations, read};
 use crate::replica::{Replica, stopping};
 
 /// The most users with revoked certificates. A name has at most 512 bytes.
@@ -63,7 +63,8 @@ impl TokenPublisher {
             let member = MemberRecord::find(&view, self.id).filter(|it| it.wants.is_full() && !it.identity.is_empty());
             let token =
                 member.map(|it| Administrator { digest: trust.own.clone(), generation, member_key: it.identity });
-            token.filter(|token| read(&view, &name).as_ref() != Some(token))
+            let published = read::<Administrator>(&view, &name).ok().flatten();
+            token.filter(|token| published.as_ref() != Some(token))
         };
         let Some(token) = wanted else { return Ok(()) };
         let transaction = Transaction { writes: vec![put(&name, &token)], ..Transaction::default() };
@@ -75,7 +76,7 @@ impl TokenPublisher {
 pub(crate) async fn revoke_user(replica: &Replica, user: &str) -> Result<(), Status> {
     for _ in 0..TRIES {
         let (view, mut transaction) = (replica.view(), Transaction::default());
-        let mut users = read::<Revocations>(&view, REVOCATIONS).unwrap_or_default().users;
+        let mut users = Revocations::of(&view).map_err(Status::internal)?.users;
         users.insert(user.to_owned(), view.revision().0);
         if users.len() > REVOKED_USERS_MAX {
             let message = format!("{REVOKED_USERS_MAX} users are revoked already; `coracle keys replace` revokes all");
