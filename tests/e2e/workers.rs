@@ -4,7 +4,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Guest, Http, Options, Token, eventually, http_get, machines, test_guest, unique};
+use crate::harness::{
+    Cluster, Guest, Http, Options, Token, eventually, http_get, machines, program, test_guest, unique,
+};
 use crate::tests;
 use crate::theft::{refusal_of_join, token_of};
 
@@ -13,6 +15,7 @@ tests! {
     a_worker_carries_on_through_lost_members_new_keys_and_its_own_restart: [Members(3)],
     the_disk_of_a_worker_has_only_the_secrets_of_its_pods_and_opens_nothing_after_the_removal: [Members(3)],
     a_worker_refuses_what_needs_a_full_member: [Kubectl, Members(3)],
+    a_removed_worker_cannot_join_again_with_its_token: [Members(2)],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -252,4 +255,30 @@ fn a_worker_refuses_what_needs_a_full_member() {
     assert!(!shed.output().contains("cannot be read"), "{}", shed.output());
     desk.coracle(&["members", "remove", "shed"]).ok();
     assert!(!shed.ended().success());
+}
+
+fn a_removed_worker_cannot_join_again_with_its_token() {
+    let desk = desk();
+    let unused = worker_token(&desk);
+    let token = desk.coracle(&["token", "create", "--worker"]).ok().trim().to_owned();
+    let arguments = ["--name", "shed", "--worker", "--nodes", "0"];
+    let mut shed = desk.joined(&token, &arguments);
+    let removed = desk.coracle(&["members", "remove", "shed"]);
+    assert!(!shed.ended().success());
+
+    // With an empty directory the machine has a new key, so only the token tells it from a stranger.
+    let mut again = Cluster::elsewhere();
+    let address = desk.address();
+    let listen = format!("{}:0", again.ip());
+    let join = ["join", &address, "--token", &token, "--listen", &listen, "--worker"];
+    again.begin(program(again.directory()), &join);
+    eventually("the join has an outcome", || {
+        let output = again.output();
+        if output.contains("Ctrl-C") || output.contains("error") { Ok(()) } else { Err(output) }
+    });
+    assert!(again.output().contains("the join token is refused"), "{}", again.output());
+    let (_, credential) = token.split_once("::").expect("a token has two parts");
+    let (id, _) = credential.split_once('.').expect("a token has a dot");
+    assert!(removed.stderr.contains(&format!("Join token {id} is revoked")), "{removed:?}");
+    desk.joined(&unused, &arguments);
 }

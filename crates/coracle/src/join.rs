@@ -57,3 +57,6 @@ enum Grant {
         pod_range: Option<(std::net::Ipv4Addr, u8)>,
     },
 }
+
+#[cfg(test)]
+mod tests;

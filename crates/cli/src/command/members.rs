@@ -227,6 +227,9 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     } else {
         say(&format!("Member {id} will be removed as soon as a majority of the voters runs."));
     }
+    for token in removal["revokedTokens"].as_array().into_iter().flatten().map(text) {
+        note(&format!("Join token {token} is revoked, because the member created it or joined with it."));
+    }
     if removal["hasKeys"] == true {
         note(
             "The machine's disk has the cluster's keys. If it is lost or not yours any more, run on a member: coracle keys replace",

@@ -385,9 +385,9 @@ async fn remove_member(server: &HttpServer, parts: &Parts) -> Result<Value, Stat
         let failed = server.api.respond(deletion).await.failure();
         failure = failure.or(failed.filter(|status| !matches!(status.code, 404 | 409)));
     }
-    join::sweep(&server.api).await;
+    let tokens = join::sweep(&server.api).await;
     let has_keys = server.api.peers.network().is_some() && member.wants.is_full();
-    let answer = json!({ "hasKeys": has_keys, "revokesClient": own == Some(member.id), "secrets": secrets });
+    let answer = json!({ "hasKeys": has_keys, "revokesClient": own == Some(member.id), "secrets": secrets, "revokedTokens": tokens });
     failure.map_or(Ok(answer), Err)
 }
 

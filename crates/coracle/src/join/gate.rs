@@ -1,15 +1,19 @@
 //! Admits machines: checks the token, lists the new member, and sends it its credentials.
 
+use std::sync::Arc;
+
 use coracle_api::resources::NODES;
 use coracle_api::{ObjectKey, Reason, Status};
-use coracle_engine::{MemberRecord, Wants};
+use coracle_engine::{MEMBERS_MAX, MemberRecord, Wants};
 use coracle_raft::MemberId;
-use coracle_store::{Precondition, View};
+use coracle_store::{Transaction, View};
 use rcgen::{CertificateSigningRequestParams, PublicKey};
 use tokio::sync::Semaphore;
 
-use super::{Admission, Application, Grant, token};
+use super::token::Presented;
+use super::{Admission, Application, Grant};
 use crate::api_server::ApiServer;
+use crate::identity::Identity;
 use crate::member_file::WorkerCertificates;
 use crate::peers::credentials;
 use crate::replica::Replica;
@@ -39,12 +43,8 @@ impl Gate {
         // An invalid application must not spend a token.
         let key = check(&asked)?;
         api.replica.read().await?;
-        // The keys of a later replacement must not go to the holder of an earlier token, neither here nor through the log.
-        let trust = api.keyring.trust();
-        token::spend(api, &asked.credential, asked.worker).await?;
-        let record = list(api, &asked, credentials::identity(&key), trust.no_newer_revocation()).await?;
+        let Listed { record, identity } = list(api, &asked, &credentials::identity(&key)).await?;
         tracing::info!(member = record.id.0, name = record.name, "a machine joins the cluster");
-        let identity = &trust.identity;
         let grant = if asked.worker {
             let certificates = WorkerCertificates {
                 own: credentials::sign(record.id, &identity.peer_authority, &key).map_err(Status::internal)?,
@@ -70,49 +70,72 @@ fn check(asked: &Application) -> Result<PublicKey, Status> {
     Ok(request.map_err(|error| Status::bad_request(format!("the machine's key is unusable: {error}")))?.public_key)
 }
 
-/// Adds the machine to the member list. A repeated application gets the same record.
-async fn list(
-    api: &ApiServer,
-    asked: &Application,
-    identity: String,
-    unrevoked: Precondition,
-) -> Result<MemberRecord, Status> {
-    let (replica, conflict) = (&*api.replica, |message| Status::failure(409, Some(Reason::Conflict), message));
+/// A machine that is in the member list.
+struct Listed {
+    record: MemberRecord,
+    /// The cluster's keys at that time. Those of a later replacement must not go to the holder of an earlier token.
+    identity: Arc<Identity>,
+}
+
+/// Adds the machine with this key fingerprint to the member list, and counts the use of its token in the same write.
+async fn list(api: &ApiServer, asked: &Application, fingerprint: &str) -> Result<Listed, Status> {
+    let replica = &*api.replica;
     for _ in 0..TRIES {
-        if api.keyring.trust().no_newer_revocation() != unrevoked {
-            return Err(conflict("the cluster has revoked credentials meanwhile; try again"));
-        }
+        let trust = api.keyring.trust();
         let view = replica.view();
-        let all = MemberRecord::all(&view);
-        let again = |record: &&MemberRecord| record.identity == identity && record.wants != Wants::Removed;
-        if let Some(record) = all.iter().find(again) {
-            if record.wants.is_full() == asked.worker {
-                return Err(conflict("this machine has joined in another role; remove that member first"));
+        trust.check_keys()?;
+        // The keyring follows the state just before the view does. The token's check needs both at the same revocation.
+        if trust.has_revocations_of(&view) {
+            let (record, mut transaction) = prepare(api, &view, asked, fingerprint)?;
+            transaction.preconditions.push(trust.no_newer_revocation());
+            if transaction.writes.is_empty() || replica.propose(transaction).await?.is_ok() {
+                return Ok(Listed { record, identity: Arc::clone(&trust.identity) });
             }
-            return Ok(record.clone());
-        }
-        let id = MemberRecord::next_id(&view);
-        // A worker must not get the pods of a node that has no member, such as a fake one.
-        let is_taken = |name: &str| {
-            all.iter().any(|record| record.name == name && record.wants != Wants::Removed)
-                || (asked.worker && view.object(&ObjectKey::new(NODES, "", name)).is_some())
-        };
-        let record = MemberRecord {
-            id,
-            name: free_name(&asked.name, id, is_taken),
-            addresses: asked.addresses.clone(),
-            wants: if asked.worker { Wants::Worker } else { Wants::Auto },
-            identity: identity.clone(),
-        };
-        let full = || Status::failure(403, Some(Reason::Forbidden), "the cluster has the maximum number of members");
-        let mut transaction = record.create(&view).ok_or_else(full)?;
-        transaction.preconditions.push(unrevoked.clone());
-        if replica.propose(transaction).await?.is_ok() {
-            return Ok(record);
         }
         newer(replica, &view).await;
     }
     Err(Status::failure(503, Some(Reason::ServiceUnavailable), "too many machines join at once; try again"))
+}
+
+/// The machine's record, and the writes that its join still needs. A machine that repeats its join gets the same record.
+fn prepare(
+    api: &ApiServer,
+    view: &View,
+    asked: &Application,
+    fingerprint: &str,
+) -> Result<(MemberRecord, Transaction), Status> {
+    let token = Presented::check(api, view, &asked.credential, asked.worker)?;
+    let mut members = MemberRecord::all(view);
+    members.retain(|record| record.wants != Wants::Removed);
+    if let Some(record) = members.iter().find(|record| record.identity == fingerprint) {
+        if record.wants.is_full() == asked.worker {
+            let message = "this machine has joined in another role; remove that member first";
+            return Err(Status::failure(409, Some(Reason::Conflict), message));
+        }
+        return Ok((record.clone(), token.spend(record.id)?));
+    }
+
+    let id = MemberRecord::next_id(view);
+    let mut transaction = token.spend(id)?;
+    // A worker must not get the pods of a node that has no member, such as a fake one.
+    let is_taken = |name: &str| {
+        members.iter().any(|record| record.name == name)
+            || (asked.worker && view.object(&ObjectKey::new(NODES, "", name)).is_some())
+    };
+    let record = MemberRecord {
+        id,
+        name: free_name(&asked.name, id, is_taken),
+        addresses: asked.addresses.clone(),
+        wants: if asked.worker { Wants::Worker } else { Wants::Auto },
+        identity: fingerprint.to_owned(),
+    };
+    let Some(creation) = record.create(view) else {
+        let message = format!("the cluster has {MEMBERS_MAX} members; make room with `coracle members remove`");
+        return Err(Status::failure(403, Some(Reason::Forbidden), message));
+    };
+    transaction.preconditions.extend(creation.preconditions);
+    transaction.writes.extend(creation.writes);
+    Ok((record, transaction))
 }
 
 /// Waits until the view shows a concurrent change.

@@ -4,6 +4,7 @@
 //! (<https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>). It only admits machines and gives no access to the
 //! API.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -13,7 +14,7 @@ use coracle_api::{Method, Object, ObjectKey, Reason, Request, Status, UserInfo};
 use coracle_base::Timestamp;
 use coracle_engine::{MemberRecord, Wants};
 use coracle_raft::MemberId;
-use coracle_store::View;
+use coracle_store::{Precondition, Transaction, View, Write};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
@@ -32,6 +33,8 @@ const USE: &str = "usage-coracle-join";
 const WORKER_USE: &str = "usage-coracle-join-worker";
 /// How often it may still be used, where that is bounded.
 const LEFT: &str = "coracle-uses-left";
+/// The ids of the members that joined with it, separated by commas. They may repeat their join, and the removal of one ends the token.
+const JOINED: &str = "coracle-joined-members";
 /// The member that made it, and the hash of the cluster's authority then. The token ends with either.
 /// A thief could write the next generation's number into a Secret, but cannot know the next hash.
 const MAKER: &str = "coracle-member";
@@ -41,8 +44,6 @@ const SECRET_CHARS: usize = 16;
 /// How many tokens there are at most, and how long they live.
 const TOKENS_MAX: usize = 1000;
 const LIFE_MAX: Duration = Duration::from_hours(24 * 365);
-/// The attempts to count a use while other machines join.
-const TRIES: u32 = 20;
 
 /// A token, taken apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,10 +88,7 @@ pub(crate) async fn create(api: &ApiServer, maker: MemberId, asked: &Value) -> R
         },
     };
     sweep(api).await;
-    if tokens(&api.replica.view()).count() >= TOKENS_MAX {
-        let message = format!("there are {TOKENS_MAX} join tokens; revoke some with `coracle token revoke`");
-        return Err(Status::failure(429, Some(Reason::TooManyRequests), message));
-    }
+    make_room(api).await?;
     let random = random_token().map_err(|error| Status::internal(error.to_string()))?;
     let (id, secret) = (&random[..ID_CHARS], &random[ID_CHARS..ID_CHARS + SECRET_CHARS]);
     let expires = (api.replica.now().wall + life).rfc3339();
@@ -117,6 +115,24 @@ pub(crate) async fn create(api: &ApiServer, maker: MemberId, asked: &Value) -> R
     Ok(json!({ "id": id, "token": format!("{VERSION}{ca}::{id}.{secret}"), "expires": expires }))
 }
 
+/// Deletes the oldest spent token if there is no room for another. Until then a spent token stays, for a join that was interrupted.
+async fn make_room(api: &ApiServer) -> Result<(), Status> {
+    let all: Vec<Value> = tokens(&api.replica.view()).collect();
+    if all.len() < TOKENS_MAX {
+        return Ok(());
+    }
+    let spent = all.iter().filter(|token| uses_left(token) == Some(0));
+    let Some(oldest) = spent.min_by_key(|token| token["metadata"]["creationTimestamp"].as_str()) else {
+        let message = format!("there are {TOKENS_MAX} join tokens; revoke some with `coracle token revoke`");
+        return Err(Status::failure(429, Some(Reason::TooManyRequests), message));
+    };
+    match delete(api, oldest).await {
+        // A concurrent request has chosen the same token.
+        Err(status) if status.code == 404 => Ok(()),
+        outcome => outcome,
+    }
+}
+
 /// The tokens, without their secrets.
 pub(crate) fn list(api: &ApiServer) -> Value {
     let view = api.replica.view();
@@ -125,7 +141,7 @@ pub(crate) fn list(api: &ApiServer) -> Value {
         let expires = field(&token, "expiration");
         json!({
             "id": field(&token, "token-id"), "expires": expires, "expired": is_over(&expires, now),
-            "description": field(&token, "description"), "usesLeft": field(&token, LEFT).parse::<u64>().ok(),
+            "description": field(&token, "description"), "usesLeft": uses_left(&token),
             "worker": field(&token, USE) != "true",
         })
     });
@@ -145,47 +161,62 @@ pub(crate) async fn revoke(api: &ApiServer, id: &str) -> Result<(), Status> {
     ask(api, Request::new(Method::Delete, path(&format!("/{PREFIX}{id}")), admin())).await.map(drop)
 }
 
-/// Checks a credential and counts one use.
-pub(super) async fn spend(api: &ApiServer, credential: &str, is_worker: bool) -> Result<(), Status> {
-    for _ in 0..TRIES {
-        let view = api.replica.view();
-        let mut token = check(api, &view, credential)?;
+/// A token that a joining machine has presented, and that is valid apart from its number of uses.
+pub(super) struct Presented {
+    stored: Arc<Object>,
+    token: Value,
+}
+
+impl Presented {
+    /// Checks the credential of a machine that joins as a worker, or as a full member.
+    pub(super) fn check(api: &ApiServer, view: &View, credential: &str, is_worker: bool) -> Result<Self, Status> {
+        let (id, secret) = credential.split_once('.').unwrap_or_default();
+        let key = ObjectKey::new(SECRETS, NAMESPACE, &format!("{PREFIX}{id}"));
+        let unknown = || {
+            refused(
+                "it is unknown: it is mistyped, expired long ago, or was revoked, perhaps by the removal of a member",
+            )
+        };
+        let stored = view.object(&key).ok_or_else(unknown)?;
+        let token = secret_of(stored).filter(|token| !is_revoked(api, view, token)).ok_or_else(unknown)?;
+        // Digests are compared, so that the time it takes says nothing about the secret.
+        let is_equal = fingerprint(field(&token, "token-secret").as_bytes()) == fingerprint(secret.as_bytes());
+        // A Secret without the field reads as an empty secret.
+        if !is_equal || secret.is_empty() {
+            return Err(unknown());
+        }
+        let expires = field(&token, "expiration");
+        if is_over(&expires, api.replica.now().wall) {
+            return Err(refused(&format!("it expired at {expires}")));
+        }
         if !is_worker && field(&token, USE) != "true" {
             return Err(refused("it admits only workers, so join with --worker"));
         }
-        let Ok(left) = field(&token, LEFT).parse::<u64>() else { return Ok(()) };
-        token["data"][LEFT] = STANDARD.encode((left - 1).to_string()).into();
-        let name = token["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        let put = Request::new(Method::Put, path(&format!("/{name}")), admin()).json(token);
-        match ask(api, put).await {
-            Err(status) if status.code == 409 => {}
-            Err(status) if status.code == 404 => return Err(refused("it was revoked")),
-            outcome => return outcome.map(drop),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        Ok(Self { stored: Arc::clone(stored), token })
     }
-    Err(Status::failure(503, Some(Reason::ServiceUnavailable), "too many machines join at once; try again"))
-}
 
-/// The token's Secret, if the token is valid.
-fn check(api: &ApiServer, view: &View, credential: &str) -> Result<Value, Status> {
-    let (id, secret) = credential.split_once('.').unwrap_or_default();
-    let key = ObjectKey::new(SECRETS, NAMESPACE, &format!("{PREFIX}{id}"));
-    let unknown = || refused("it is unknown: it is mistyped, was revoked, or expired long ago");
-    let object = view.object(&key).ok_or_else(unknown)?;
-    let token = secret_of(object).filter(|token| !is_revoked(api, view, token)).ok_or_else(unknown)?;
-    // Digests are compared, so that the time it takes says nothing about the secret.
-    if fingerprint(field(&token, "token-secret").as_bytes()) != fingerprint(secret.as_bytes()) {
-        return Err(unknown());
+    /// The transaction that counts a member's use of the token. It is empty if the member has used the token before.
+    pub(super) fn spend(self, member: MemberId) -> Result<Transaction, Status> {
+        let Self { stored, mut token } = self;
+        let id = member.0.to_string();
+        let mut joined = member_ids(&token, JOINED);
+        if joined.contains(&id) {
+            return Ok(Transaction::default());
+        }
+        if let Some(left) = uses_left(&token) {
+            let left = left.checked_sub(1).ok_or_else(|| refused("it has no uses left"))?;
+            token["data"][LEFT] = STANDARD.encode(left.to_string()).into();
+        }
+        joined.push(id);
+        token["data"][JOINED] = STANDARD.encode(joined.join(",")).into();
+        let key = stored.key();
+        let body = Object::body_of(&mut token);
+        Ok(Transaction {
+            preconditions: vec![Precondition::At(key.clone(), stored.revision())],
+            writes: vec![Write::Put { key: key.clone(), body, attributes: stored.attributes().clone() }],
+            ..Transaction::default()
+        })
     }
-    let expires = field(&token, "expiration");
-    if is_over(&expires, api.replica.now().wall) {
-        return Err(refused(&format!("it expired at {expires}")));
-    }
-    if field(&token, LEFT) == "0" {
-        return Err(refused("it has no uses left"));
-    }
-    Ok(token)
 }
 
 fn refused(why: &str) -> Status {
@@ -213,28 +244,60 @@ fn field(token: &Value, name: &str) -> String {
     STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default()
 }
 
+fn has_field(token: &Value, name: &str) -> bool {
+    !token["data"][name].is_null()
+}
+
+/// `None` for a token without a limit. An unreadable number counts as zero.
+fn uses_left(token: &Value) -> Option<u64> {
+    has_field(token, LEFT).then(|| field(token, LEFT).parse().unwrap_or(0))
+}
+
+/// The entries of a field that lists members. An unreadable field gives one empty entry, which is no member's id.
+fn member_ids(token: &Value, name: &str) -> Vec<String> {
+    if has_field(token, name) { field(token, name).split(',').map(str::to_owned).collect() } else { Vec::new() }
+}
+
 /// A token with an unreadable expiry counts as expired.
 fn is_over(expires: &str, now: Timestamp) -> bool {
     Timestamp::parse(expires).map_or(true, |expires| expires <= now)
 }
 
-/// Whether the token's maker was removed, or the keys were replaced since. So a revocation does not wait for the Secret's deletion.
+/// Whether the keys were replaced since, or a member that made or used the token was removed.
+///
+/// The removed machine still knows the token, and could join again under a new key. A revocation does not wait for the Secret's deletion.
 fn is_revoked(api: &ApiServer, view: &View, token: &Value) -> bool {
-    let (identity, maker) = (api.keyring.identity(), MemberId(field(token, MAKER).parse().unwrap_or(0)));
-    (identity.generation() > 0 && ca_hash(&identity.authority.certificate) != Some(field(token, AUTHORITY)))
-        || MemberRecord::find(view, maker).is_some_and(|maker| maker.wants == Wants::Removed)
+    let identity = api.keyring.identity();
+    if identity.generation() > 0 && ca_hash(&identity.authority.certificate) != Some(field(token, AUTHORITY)) {
+        return true;
+    }
+    let is_member = |id: &String| {
+        let record = id.parse().ok().and_then(|id| MemberRecord::find(view, MemberId(id)));
+        record.is_some_and(|record| record.wants != Wants::Removed)
+    };
+    !member_ids(token, MAKER).iter().chain(&member_ids(token, JOINED)).all(is_member)
 }
 
-/// Removes expired and revoked tokens.
-pub(crate) async fn sweep(api: &ApiServer) {
+/// Removes expired and revoked tokens. Returns the ids of those that could otherwise still have admitted a machine.
+pub(crate) async fn sweep(api: &ApiServer) -> Vec<String> {
     let now = api.replica.now().wall;
-    let expired: Vec<String> = tokens(&api.replica.view())
-        .filter(|token| is_over(&field(token, "expiration"), now) || is_revoked(api, &api.replica.view(), token))
-        .filter_map(|token| Some(token["metadata"]["name"].as_str()?.to_owned()))
-        .collect();
-    for name in expired {
-        let _ = ask(api, Request::new(Method::Delete, path(&format!("/{name}")), admin())).await;
+    let view = api.replica.view();
+    let is_expired = |token: &Value| is_over(&field(token, "expiration"), now);
+    let ended: Vec<Value> = tokens(&view).filter(|token| is_expired(token) || is_revoked(api, &view, token)).collect();
+    let mut revoked = Vec::new();
+    for token in &ended {
+        // A token that stays is refused all the same, and the next sweep tries again.
+        let _ = delete(api, token).await;
+        if !is_expired(token) && uses_left(token) != Some(0) {
+            revoked.push(field(token, "token-id"));
+        }
     }
+    revoked
+}
+
+async fn delete(api: &ApiServer, token: &Value) -> Result<(), Status> {
+    let name = coracle_api::json::text(&token["metadata"], "name");
+    ask(api, Request::new(Method::Delete, path(&format!("/{name}")), admin())).await.map(drop)
 }
 
 async fn ask(api: &ApiServer, request: Request) -> Result<Value, Status> {
