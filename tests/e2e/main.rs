@@ -58,6 +58,7 @@ mod services;
 mod sessions;
 mod shell_guides;
 mod shop;
+mod small_members;
 mod spin;
 mod starts;
 mod storage;
@@ -125,6 +126,7 @@ fn main() -> ExitCode {
         sessions::TESTS,
         shell_guides::TESTS,
         shop::TESTS,
+        small_members::TESTS,
         spin::TESTS,
         starts::TESTS,
         storage::TESTS,

@@ -77,7 +77,7 @@ pub struct ClusterSettings {
     /// `kube-system` (`defaults.enforce` of kube-apiserver's `PodSecurityConfiguration`; privileged).
     pub pod_security: PodSecurityLevel,
     /// The size of all stored objects from which the server refuses new ones, in bytes: at least 4 MiB (`--quota-backend-bytes` of
-    /// etcd). The default, 0, follows the memory of the smallest member.
+    /// etcd). The default, 0, follows the memory of the smallest voter.
     pub store_quota_bytes: u64,
 }
 

@@ -1,9 +1,11 @@
-//! The quotas of the store and of each namespace in it. Every member keeps every object in memory, so the smallest member sets the bound.
+//! The quotas of the store and of each namespace in it. Every member keeps every object in memory, so the smallest voter sets the limit.
+//! The cluster works without a member that has no vote, so the memory of such a member lowers no limit.
 //!
 //! A member checks a write before it proposes the write. Apply never reads a quota, so members with different memory stay equal.
 //! The check does not see writes in flight, and the store may exceed a quota by those.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use coracle_api::resources::{ENDPOINT_SLICES, EVENTS, NODES};
 use coracle_api::settings::{CLUSTERS, NAME};
@@ -37,7 +39,7 @@ pub enum Priority {
     System = 2,
 }
 
-/// The part of the cluster's record that has each member's memory in bytes.
+/// The part of the cluster's record that has each member's memory in bytes, and the names of the voters. The keys are ids.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Record {
@@ -48,17 +50,57 @@ struct Record {
 #[serde(default)]
 struct RecordSpec {
     memory: BTreeMap<String, u64>,
+    voters: BTreeMap<String, String>,
 }
 
-/// The store's quota, in the bytes of [`View::size`]: the cluster's setting, or an eighth of the smallest member's memory.
+/// A voter with its memory in bytes.
+struct Voter<'a> {
+    name: &'a str,
+    memory: u64,
+}
+
+impl Record {
+    fn of(view: &View) -> Option<Arc<Self>> {
+        view.typed(&ObjectKey::new(CLUSTERS, "", NAME))
+    }
+
+    fn smallest_voter(&self) -> Option<Voter<'_>> {
+        let RecordSpec { memory, voters } = &self.spec;
+        let measured = voters.iter().filter_map(|(id, name)| Some(Voter { name, memory: *memory.get(id)? }));
+        measured.min_by_key(|voter| voter.memory)
+    }
+}
+
+/// The store's quota, in the bytes of [`View::size`]: the cluster's setting, or an eighth of the smallest voter's memory.
 pub fn of(options: &ServerOptions, view: &View) -> u64 {
     let set = view.settings().store_quota_bytes;
     if set > 0 {
         return set;
     }
-    let record = view.typed::<Record>(&ObjectKey::new(CLUSTERS, "", NAME));
-    let recorded = record.iter().flat_map(|record| record.spec.memory.values().copied());
-    recorded.chain(options.memory).min().unwrap_or(MEMORY_ASSUMED) / MEMORY_PARTS
+    let memory = match Record::of(view) {
+        Some(record) if !record.spec.voters.is_empty() => record.smallest_voter().map(|voter| voter.memory),
+        // The cluster keeps no member list, or its leader has not recorded the voters yet.
+        Some(record) => record.spec.memory.values().copied().chain(options.memory).min(),
+        None => options.memory,
+    };
+    for_memory(memory.unwrap_or(MEMORY_ASSUMED))
+}
+
+/// The store's quota in bytes, if the smallest voter has this many bytes of memory and no quota is set.
+pub fn for_memory(memory: u64) -> u64 {
+    memory / MEMORY_PARTS
+}
+
+/// A namespace's quota in bytes under this quota of the store, in a cluster of fewer than 256 nodes.
+pub fn per_namespace(options: &ServerOptions, store_quota: u64) -> u64 {
+    (store_quota / NAMESPACE_PARTS).min(options.max_namespace_bytes as u64)
+}
+
+/// The words of a refusal that name the member whose memory sets the quota. `None` if the quota is set, or no voter is recorded.
+fn cause(view: &View) -> Option<String> {
+    let record = Record::of(view).filter(|_| view.settings().store_quota_bytes == 0)?;
+    let Voter { name, memory } = record.smallest_voter()?;
+    Some(format!(" by the {} MiB of memory of member {name}", memory >> 20))
 }
 
 /// Checks that the store and a namespace have room for a write. The namespace of a cluster-scoped object is empty.
@@ -71,17 +113,23 @@ pub fn check(options: &ServerOptions, view: &View, namespace: &str, priority: Pr
         |used: usize, quota: u64| used as u64 >= quota.saturating_add(quota / RESERVE_PARTS * priority as u64);
     let (used, quota) = (view.size(None), of(options, view));
     if is_full(used, quota) {
+        let cause = cause(view).unwrap_or_default();
         return Err(format!(
-            "exceeded quota: the cluster stores {used} bytes and is limited to {quota}; \
+            "exceeded quota: the cluster stores {used} bytes and is limited to {quota}{cause}; \
              delete objects, or raise the limit with `coracle settings --store-quota`"
         ));
     }
     let shares = 1 + view.count(&NODES, None) / NODES_PER_SHARE;
-    let share = (quota / NAMESPACE_PARTS).min(options.max_namespace_bytes as u64);
+    let share = per_namespace(options, quota);
     let (used, quota) = (view.size(Some(namespace)), share.saturating_mul(shares as u64));
     if !namespace.is_empty() && is_full(used, quota) {
+        let follows_store = share < options.max_namespace_bytes as u64;
+        let cause = cause(view).filter(|_| follows_store).unwrap_or_default();
+        let other_remedy =
+            if follows_store { ", or raise the limit with `coracle settings --store-quota`" } else { "" };
         return Err(format!(
-            "exceeded quota: the namespace {namespace} stores {used} bytes and is limited to {quota}; delete objects in it"
+            "exceeded quota: the namespace {namespace} stores {used} bytes and is limited to {quota}{cause}; \
+             delete objects in it{other_remedy}"
         ));
     }
     Ok(())

@@ -176,7 +176,7 @@ pub(crate) struct Up {
     /// The Pod Security level of namespaces without their own: privileged, baseline or restricted
     #[arg(long, value_name = "LEVEL", help_heading = "Whole cluster")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
-    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest member's memory
+    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest voter's memory
     #[arg(long, value_name = "SIZE", value_parser = quota, help_heading = "Whole cluster")]
     pub(crate) store_quota: Option<u64>,
     /// Let administrators inject faults into the requests and watches of clients, at /coracle/v1/faults; for tests only
@@ -445,7 +445,7 @@ pub(crate) struct Settings {
     /// The Pod Security level of namespaces without their own, except kube-system: privileged, baseline or restricted
     #[arg(long, value_name = "LEVEL")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
-    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest member's memory
+    /// The maximum size of all stored objects, such as 2Gi; `auto` is an eighth of the smallest voter's memory
     #[arg(long, value_name = "SIZE", value_parser = quota)]
     pub(crate) store_quota: Option<u64>,
     #[command(flatten)]

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_apiserver::store_quota;
 use coracle_base::Timestamp;
-use coracle_engine::{MemberRecord, Wants};
+use coracle_engine::{MemberRecord, Wants, small_members};
 use coracle_raft::MemberId;
 use coracle_runtime::WORKER_ROLE;
 use coracle_why::{Certificate, Machine, Member, Members, Role};
@@ -93,6 +93,8 @@ impl HttpServer {
                            Set them again with `coracle settings`.";
             members.warnings.push(warning.into());
         }
+        let small = small_members(&self.api.options, &view, self.origin.id);
+        members.warnings.extend(small.into_iter().map(|member| member.warning));
         members
     }
 

@@ -9,7 +9,7 @@ use coracle_api::ObjectKey;
 use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, NAMESPACES, NODES, SERVICES};
 use coracle_base::{Rng, Timestamp};
 use coracle_disk::{DataDirectory, Life, has_log};
-use coracle_engine::MemberRecord;
+use coracle_engine::{MemberRecord, small_members};
 #[cfg(target_os = "linux")]
 use coracle_network::host_network::Privileged;
 use coracle_raft::MemberId;
@@ -184,6 +184,7 @@ async fn complete(process: &Process, cluster: &Cluster, mut listeners: Listeners
         let asked = serde_json::to_vec(asked).unwrap_or_default();
         settings::change(&cluster.server().replica, &asked).await.map_err(|status| Error::api(&status))?;
     }
+    warn_of_little_memory(cluster);
     for id in process.members() {
         cluster.complete(id, listeners.remove(&id)).await?;
     }
@@ -193,6 +194,16 @@ async fn complete(process: &Process, cluster: &Cluster, mut listeners: Listeners
         return Ok(());
     }
     cluster.publish_services(process.settings.start_timeout.unwrap_or(START_WAIT)).await
+}
+
+/// Warns if this machine has too little memory for the cluster that it has joined.
+fn warn_of_little_memory(cluster: &Cluster) {
+    let server = cluster.server();
+    let own = server.origin.id;
+    let small = small_members(&server.api.options, &server.replica.view(), own);
+    if let Some(member) = small.iter().find(|member| member.id == own) {
+        tracing::warn!("{}", member.warning);
+    }
 }
 
 /// Waits until a restarted member of several machines has found no majority, and its stored state has its node.

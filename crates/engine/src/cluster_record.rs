@@ -20,9 +20,12 @@ pub struct ClusterRecord {
     pub feature_level: u32,
     /// The level of each member's program, as the member says.
     pub levels: BTreeMap<MemberId, u32>,
-    /// The bytes of memory of each member that measures them. The API server derives the store's quota from the lowest.
+    /// The bytes of memory of each member that measures them. The API server derives the store's quota from the smallest voter's.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub memory: BTreeMap<MemberId, u64>,
+    /// The names of the voters, as long as `memory` has entries. While it is empty, the memory of all members counts.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub voters: BTreeMap<MemberId, String>,
     /// The public keys since their last replacement. Until the first one, the API server's options have them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_keys: Option<PublicKeys>,

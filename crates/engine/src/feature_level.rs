@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_api::Revision;
 use coracle_base::Now;
+use coracle_raft::MemberId;
 
 use crate::cluster_record::{CLUSTERS, ClusterRecord};
 use crate::control_plane::ControlPlane;
@@ -31,6 +32,8 @@ pub(crate) struct Levels {
     next_look: coracle_base::Instant,
     /// The inputs of the last look that found the record as it should be.
     agreed: Option<LookInputs>,
+    /// The voters at that look.
+    agreed_voters: Vec<MemberId>,
 }
 
 /// The revisions of the record and of the member list, and whether this member leads.
@@ -62,12 +65,16 @@ impl ControlPlane {
             self.take(now, Input::Submit(OWN_PROPOSAL, transaction), out);
         } else {
             self.levels.agreed = Some(self.look_inputs());
+            let voters = self.membership().voters.clone();
+            self.levels.agreed_voters = voters;
         }
     }
 
     /// When this member compares the record with its own level; `None` while nothing has changed since they agreed.
     pub(crate) fn next_look_at_levels(&self) -> Option<coracle_base::Instant> {
-        (self.has_list() && self.levels.agreed != Some(self.look_inputs())).then_some(self.levels.next_look)
+        let is_agreed =
+            self.levels.agreed == Some(self.look_inputs()) && self.levels.agreed_voters == self.membership().voters;
+        (self.has_list() && !is_agreed).then_some(self.levels.next_look)
     }
 
     fn look_inputs(&self) -> LookInputs {
@@ -91,6 +98,11 @@ impl ControlPlane {
         if self.is_leading() {
             record.levels.retain(|id, _| members.iter().filter(stays).any(|member| member.id == *id));
             record.memory.retain(|id, _| record.levels.contains_key(id));
+            record.voters.clear();
+            if !record.memory.is_empty() {
+                let voters = members.iter().filter(stays).filter(|it| self.membership().voters.contains(&it.id));
+                record.voters.extend(voters.map(|voter| (voter.id, voter.name.clone())));
+            }
             let levels: Option<Vec<u32>> =
                 members.iter().filter(stays).map(|member| record.levels.get(&member.id).copied()).collect();
             if let Some(least) = levels.and_then(|levels| levels.into_iter().min()) {

@@ -25,6 +25,7 @@ mod readiness;
 mod recovery;
 mod request;
 mod reserve;
+mod small_members;
 mod statistics;
 pub mod worker;
 
@@ -44,4 +45,5 @@ pub use quorum::QuorumLoss;
 pub use readiness::{Published, Readiness};
 pub use recovery::{REVISION_JUMP, found_anew};
 pub use request::{Answer, Interrupted, Proposal, RequestHandler, Step, Wait, Waited, unavailable};
+pub use small_members::{SmallMember, small_members};
 pub use statistics::{Counts, Statistics};

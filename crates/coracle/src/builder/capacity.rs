@@ -74,7 +74,7 @@ impl ClusterBuilder {
     }
 
     /// The size of all stored objects from which the cluster refuses new ones, in bytes: at least 4 MiB. The default, 0, is an eighth of the
-    /// smallest member's memory. Deletions always work. The setting is persistent and applies to the whole cluster.
+    /// smallest voter's memory. Deletions always work. The setting is persistent and applies to the whole cluster.
     #[must_use]
     pub fn store_quota(mut self, bytes: u64) -> Self {
         self.cluster_settings.insert("storeQuotaBytes".into(), bytes.into());
