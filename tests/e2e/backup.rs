@@ -4,18 +4,20 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, Options};
+use crate::harness::{Cluster, Notes, Options};
 use crate::tests;
 
 tests! {
-    a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew: [],
-    a_survivor_is_made_a_cluster_and_the_others_are_told_of: [],
+    a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew: [WasmTargets],
+    a_survivor_is_made_a_cluster_and_the_others_are_told_of: [WasmTargets],
 }
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 fn a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew() {
-    let mut cluster = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
+    let mut cluster = Cluster::with(&Options { arguments: &["--name", "old"], ..Options::default() });
+    let notes = Notes::start(&cluster, "notes", "old");
+    notes.add(&cluster, "monday");
     cluster.create("configmap/kept", json!({"data": {"a": "b"}}));
     let saved = cluster.coracle(&["snapshot", "save", "a.backup"]).ok();
     assert!(saved.contains("objects at revision") && saved.contains("coracle/keys/"), "{saved}");
@@ -34,17 +36,21 @@ fn a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew() {
     let occupied = cluster.coracle(&["snapshot", "restore", "a.backup", "--data-dir", "data"]).fails();
     assert_eq!(occupied, "error: data is not empty: restore into a directory that is not there yet\n");
 
-    cluster.start(&["--nodes", "0", "--listen", &address]);
+    cluster.start(&["--name", "new", "--listen", &address]);
     assert_eq!(cluster.names("configmaps"), ["kept", "kube-root-ca.crt"]);
     check_watches_begin_anew(&cluster, seen);
     cluster.create("configmap/lost", json!({"data": {"a": "c"}}));
+    notes.until_served(&cluster, &["monday"]);
+    assert_eq!(cluster.names("nodes"), ["new"]);
 }
 
 fn a_survivor_is_made_a_cluster_and_the_others_are_told_of() {
-    let mut cluster = Cluster::with(&Options { arguments: &["--nodes", "0", "--members", "3"], ..Options::default() });
+    let mut cluster = Cluster::with(&Options { arguments: &["--name", "n", "--members", "3"], ..Options::default() });
+    let notes = Notes::start(&cluster, "notes", "n-2");
+    notes.add(&cluster, "monday");
     cluster.create("configmap/kept", json!({"data": {"a": "b"}}));
     let seen = revision(&cluster);
-    let recover = ["recover", "--force-new-cluster", "--data-dir", "data"];
+    let recover = ["recover", "--force-new-cluster", "--data-dir", "data", "--yes"];
     let in_use = cluster.coracle(&recover).fails();
     assert!(in_use.ends_with("is in use by another process\n"), "{in_use}");
     let address = cluster.address();
@@ -54,13 +60,17 @@ fn a_survivor_is_made_a_cluster_and_the_others_are_told_of() {
     }
     let unforced = cluster.coracle(&["recover", "--data-dir", "data"]).fails();
     assert!(unforced.contains("--force-new-cluster"), "{unforced}");
+    let unconfirmed = cluster.coracle(&["recover", "--force-new-cluster", "--data-dir", "data"]).fails();
+    assert!(unconfirmed.contains("pass --yes") && cluster.data_dir().join("member-2").exists(), "{unconfirmed}");
     let recovered = cluster.coracle(&recover).ok();
     assert!(recovered.starts_with("Member 2 continues alone, with everything up to entry "), "{recovered}");
-    cluster.start(&["--nodes", "0", "--listen", &address]);
+    cluster.start(&["--name", "n", "--listen", &address]);
     assert_eq!(cluster.names("configmaps"), ["kept", "kube-root-ca.crt"]);
     check_watches_begin_anew(&cluster, seen);
     let members = cluster.coracle(&["members"]).ok();
     assert_eq!(members.matches("leader").count(), 1, "{members}");
+    notes.until_served(&cluster, &["monday"]);
+    assert_eq!(cluster.names("nodes"), ["n"]);
 }
 
 fn revision(cluster: &Cluster) -> u64 {

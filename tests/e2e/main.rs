@@ -18,6 +18,7 @@ mod commands;
 mod container_abuse;
 mod containers;
 mod dashboard;
+mod disasters;
 mod disk;
 mod endurance;
 mod engines;
@@ -87,6 +88,7 @@ fn main() -> ExitCode {
         container_abuse::TESTS,
         containers::TESTS,
         dashboard::TESTS,
+        disasters::TESTS,
         disk::TESTS,
         engines::TESTS,
         envtest::TESTS,

@@ -176,7 +176,7 @@ fn commands_name_the_claims_and_pods_that_they_put_at_risk() {
     copy.arg("-a").arg(first.data_dir()).arg(first.path("survivor"));
     crate::harness::finish(copy).ok();
     first.start(&["--nodes", "0"]);
-    let recovered = first.coracle(&["recover", "--force-new-cluster", "--data-dir", "survivor"]);
+    let recovered = first.coracle(&["recover", "--force-new-cluster", "--yes", "--data-dir", "survivor"]);
     assert!(recovered.stderr.ends_with("cannot start:\n  default/data (on third)\n"), "{recovered:?}");
 
     let removed = first.coracle(&["members", "remove", "third"]);

@@ -161,7 +161,7 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
     desk.coracle(&["members", "remove", "third"]).ok();
 
     // The thief makes the disk a cluster of its own, and lets that sign with the stolen keys.
-    thief.coracle(&["recover", "--force-new-cluster", "--data-dir", "data"]).ok();
+    thief.coracle(&["recover", "--force-new-cluster", "--yes", "--data-dir", "data"]).ok();
     thief.start(&["--nodes", "0"]);
     thief.coracle(&["user", "add", "root", "--group", "system:masters", "--output", "forged"]).ok();
     let (forged, signed) = (thief.path("forged"), thief.kubectl("create token default"));

@@ -237,7 +237,6 @@ fn a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files()
     let mut new = Cluster::elsewhere();
     a.coracle(&["snapshot", "restore", "a.backup", "--data-dir", new.data_dir().to_str().unwrap()]).ok();
     new.start(&["--name", "new", "--listen", &format!("{}:0", new.ip())]);
-    new.delete("pods?gracePeriodSeconds=0");
     until_runs(&new, "new");
     assert!(folder(&new).starts_with(new.data_dir()));
     check_files(&folder(&new));

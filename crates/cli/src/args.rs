@@ -700,6 +700,9 @@ pub(crate) struct Recover {
     /// Confirm that the other members are permanently lost
     #[arg(long, required = true)]
     pub(crate) force_new_cluster: bool,
+    /// Do not ask for confirmation
+    #[arg(short = 'y', long)]
+    pub(crate) yes: bool,
     /// The survivor's data directory
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,

@@ -9,15 +9,24 @@ use std::sync::OnceLock;
 /// A program that uses sockets as its arguments say (`crates/runtime-wasm/tests/programs/sockets.rs`), built once in each process that runs tests.
 pub(crate) fn sockets_program() -> &'static [u8] {
     static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
-    PROGRAM.get_or_init(|| {
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/runtime-wasm/tests/programs/sockets.rs");
-        let folder = tempfile::tempdir().expect("there is room for a temporary directory");
-        let built = folder.path().join("sockets.wasm");
-        let flags = ["--edition", "2024", "--target", "wasm32-wasip2", "-C", "opt-level=1", "-C", "strip=symbols"];
-        let status = Command::new("rustc").args(flags).arg(source).arg("-o").arg(&built).status();
-        assert!(status.expect("rustc runs").success(), "the program does not build");
-        std::fs::read(built).expect("it is there")
-    })
+    PROGRAM.get_or_init(|| compile("../crates/runtime-wasm/tests/programs/sockets.rs"))
+}
+
+/// The server of [`super::Notes`], built once in each process that runs tests.
+pub(super) fn notes_program() -> &'static [u8] {
+    static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
+    PROGRAM.get_or_init(|| compile("guests/programs/notes.rs"))
+}
+
+/// Builds a program without dependencies. The path is relative to this crate.
+fn compile(source: &str) -> Vec<u8> {
+    let source = format!("{}/{source}", env!("CARGO_MANIFEST_DIR"));
+    let folder = tempfile::tempdir().expect("there is room for a temporary directory");
+    let built = folder.path().join("program.wasm");
+    let flags = ["--edition", "2024", "--target", "wasm32-wasip2", "-C", "opt-level=1", "-C", "strip=symbols"];
+    let status = Command::new("rustc").args(flags).arg(source).arg("-o").arg(&built).status();
+    assert!(status.expect("rustc runs").success(), "the program does not build");
+    std::fs::read(built).expect("it is there")
 }
 
 /// A program of `tests/guests/programs`.

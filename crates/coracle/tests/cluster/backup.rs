@@ -1,16 +1,84 @@
 //! A cluster that begins again: from a backup, or from the one survivor that is left.
 
+use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use coracle::api::{Method, Request, Response, UserInfo};
+use coracle::function::Context;
 use coracle::{BackupKey, Cluster, ClusterBuilder, ErrorKind, inspect_backup, recover, restore_backup};
 use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use crate::support::waiting::at_last;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const JUMP: u64 = 1_000_000_000;
+/// Less than the 40 seconds after which the garbage collector deletes the pods of a missing node.
+const PATIENCE: Duration = Duration::from_secs(35);
+/// A StatefulSet with a claim on the node `NODE`.
+const NOTES: &str = "
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: notes, annotations: {volume.kubernetes.io/selected-node: NODE}}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: notes}
+spec:
+  selector: {matchLabels: {app: notes}}
+  template:
+    metadata: {labels: {app: notes}}
+    spec:
+      containers: [{name: main, image: notes, volumeMounts: [{name: data, mountPath: /data}]}]
+      volumes: [{name: data, persistentVolumeClaim: {claimName: notes}}]
+";
 
 fn without_nodes() -> ClusterBuilder {
     Cluster::builder().nodes(0)
+}
+
+/// A machine of this name that can run [`NOTES`].
+fn machine(name: &str) -> ClusterBuilder {
+    Cluster::builder().name(name).function("notes", serve_notes)
+}
+
+/// Writes the name of its node into an empty volume, and serves that file.
+async fn serve_notes(context: Context) -> io::Result<()> {
+    if context.read("/data/born").await.is_err() {
+        context.write("/data/born", context.node_name()).await?;
+    }
+    let mut listener = context.listen(8080)?;
+    loop {
+        let (mut client, _) = listener.accept().await?;
+        client.write_all(&context.read("/data/born").await?).await?;
+    }
+}
+
+async fn start_notes(cluster: &Cluster, node: &str) {
+    cluster.apply(&NOTES.replace("NODE", node)).await.unwrap();
+    until_notes_are_served(cluster, node).await;
+}
+
+/// Waits until the pod serves the file that it first wrote on this node.
+async fn until_notes_are_served(cluster: &Cluster, born_on: &str) {
+    let served = at_last("the notes are served", PATIENCE, async || {
+        let mut text = String::new();
+        cluster.connect("notes-0.default.pod", 8080).await.ok()?.read_to_string(&mut text).await.ok()?;
+        Some(text)
+    });
+    assert_eq!(served.await, born_on);
+}
+
+/// Waits until the cluster serves the old data, and has no node but this one.
+async fn until_taken_over(cluster: &Cluster, node: &str, born_on: &str) {
+    until_notes_are_served(cluster, born_on).await;
+    at_last("the other nodes are gone", PATIENCE, async || {
+        let nodes = ask(cluster, "/api/v1/nodes").await.value();
+        (nodes["items"][0]["metadata"]["name"] == node && nodes["items"][1].is_null()).then_some(())
+    })
+    .await;
 }
 
 async fn ask(cluster: &Cluster, path: &str) -> Response {
@@ -43,8 +111,9 @@ async fn check_expired(cluster: &Cluster, revision: u64) {
     assert!(now > revision + JUMP / 2, "{now} after {revision}");
 }
 
-async fn three_of_which_the_last_misses_something(data: &Path) -> Cluster {
-    let cluster = without_nodes().members(3).data_dir(data).start().await.unwrap();
+async fn three_of_which_the_last_misses_something(data: &Path, node_of_notes: &str) -> Cluster {
+    let cluster = machine("n").members(3).data_dir(data).start().await.unwrap();
+    start_notes(&cluster, node_of_notes).await;
     create(&cluster, "everywhere").await;
     cluster.member(1).lead().await.unwrap();
     cluster.member(3).stop().await;
@@ -56,7 +125,8 @@ async fn three_of_which_the_last_misses_something(data: &Path) -> Cluster {
 async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     let folder = tempfile::tempdir().unwrap();
     let (data, file) = (folder.path().join("data"), folder.path().join("a.backup"));
-    let cluster = without_nodes().data_dir(&data).start().await.unwrap();
+    let cluster = machine("old").data_dir(&data).start().await.unwrap();
+    start_notes(&cluster, "old").await;
     create(&cluster, "before").await;
     cluster.save_backup(&file, None).await.unwrap();
     let again = cluster.save_backup(&file, None).await.unwrap_err();
@@ -73,7 +143,8 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
         (6, ""),
         "the cluster's authority is in four, and that of the front proxy in one"
     );
-    let cluster = without_nodes().data_dir(&new).start().await.unwrap();
+    let cluster = machine("new").data_dir(&new).start().await.unwrap();
+    until_taken_over(&cluster, "new", "old").await;
     assert_eq!((cluster.token(), cluster.ca_certificate()), (token, authority));
     assert_eq!(maps(&cluster).await.0, ["before", "kube-root-ca.crt"]);
     check_expired(&cluster, seen).await;
@@ -82,11 +153,15 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     // And once more, from the restored one.
     let second = folder.path().join("b.backup");
     cluster.save_backup(&second, None).await.unwrap();
+    let node = ask(&cluster, "/api/v1/nodes/new").await.value();
     let (_, seen) = maps(&cluster).await;
     cluster.shutdown().await;
     let again = restore_backup(&second, &BackupKey::Found, &folder.path().join("newer"), None).unwrap();
     assert!(!again.incarnation.is_empty(), "another life than the first");
-    let cluster = without_nodes().data_dir(folder.path().join("newer")).start().await.unwrap();
+    // A machine of the same name keeps its Node and its pods.
+    let cluster = machine("new").data_dir(folder.path().join("newer")).start().await.unwrap();
+    until_taken_over(&cluster, "new", "old").await;
+    assert_eq!(ask(&cluster, "/api/v1/nodes/new").await.value()["metadata"]["uid"], node["metadata"]["uid"]);
     assert_eq!(maps(&cluster).await.0, ["before", "kube-root-ca.crt", "later"]);
     check_expired(&cluster, seen).await;
     cluster.shutdown().await;
@@ -96,7 +171,8 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
 async fn a_cluster_in_memory_is_saved_with_a_passphrase() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.backup");
-    let cluster = without_nodes().members(3).start().await.unwrap();
+    let cluster = machine("n").members(3).start().await.unwrap();
+    start_notes(&cluster, "n-3").await;
     create(&cluster, "a").await;
     let refused = cluster.save_backup(&file, None).await.unwrap_err();
     assert!(refused.to_string().contains("give a passphrase"), "{refused}");
@@ -106,7 +182,8 @@ async fn a_cluster_in_memory_is_saved_with_a_passphrase() {
     let summary = inspect_backup(&file, &key).unwrap();
     assert_eq!(summary.objects["members.coracle.dev"], 3);
     restore_backup(&file, &key, &folder.path().join("data"), None).unwrap();
-    let cluster = without_nodes().data_dir(folder.path().join("data")).start().await.unwrap();
+    let cluster = machine("n-2").data_dir(folder.path().join("data")).start().await.unwrap();
+    until_taken_over(&cluster, "n-2", "n-3").await;
     assert_eq!(maps(&cluster).await.0, ["a", "kube-root-ca.crt"]);
     cluster.shutdown().await;
 }
@@ -142,7 +219,7 @@ async fn what_cannot_be_restored_leaves_nothing_and_touches_nothing() {
 async fn the_survivor_of_several_goes_on_alone_with_everything_it_has() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path();
-    let cluster = three_of_which_the_last_misses_something(data).await;
+    let cluster = three_of_which_the_last_misses_something(data, "n-2").await;
     let (_, seen) = maps(&cluster).await;
     let in_use = recover(data, None).unwrap_err();
     assert!(in_use.to_string().ends_with("is in use by another process"), "{in_use}");
@@ -157,7 +234,8 @@ async fn the_survivor_of_several_goes_on_alone_with_everything_it_has() {
     assert!(recovered.aside.unwrap().join("member-3/raft.log").exists());
     let several = without_nodes().members(3).data_dir(data).start().await.unwrap_err();
     assert!(several.to_string().ends_with("holds a cluster with a different number of members"), "{several}");
-    let cluster = without_nodes().data_dir(data).start().await.unwrap();
+    let cluster = machine("n").data_dir(data).start().await.unwrap();
+    until_taken_over(&cluster, "n", "n-2").await;
     assert_eq!(maps(&cluster).await.0, ["everywhere", "kube-root-ca.crt", "without-3"]);
     check_expired(&cluster, seen).await;
     create(&cluster, "alone").await;
@@ -169,11 +247,12 @@ async fn the_survivor_of_several_goes_on_alone_with_everything_it_has() {
 async fn a_member_that_is_chosen_goes_on_with_what_it_has() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path();
-    let cluster = three_of_which_the_last_misses_something(data).await;
+    let cluster = three_of_which_the_last_misses_something(data, "n-3").await;
     cluster.shutdown().await;
     let recovered = recover(data, Some(3)).unwrap();
     assert_eq!(recovered.member, 3);
-    let cluster = without_nodes().data_dir(data).start().await.unwrap();
+    let cluster = machine("n").data_dir(data).start().await.unwrap();
+    until_taken_over(&cluster, "n", "n-3").await;
     assert_eq!(maps(&cluster).await.0, ["everywhere", "kube-root-ca.crt"]);
     cluster.shutdown().await;
 }
@@ -183,7 +262,11 @@ async fn a_cluster_of_one_can_be_recovered_again_and_again() {
     let folder = tempfile::tempdir().unwrap();
     let mut seen = 0;
     for round in 0..3 {
-        let cluster = without_nodes().data_dir(folder.path()).start().await.unwrap();
+        let cluster = machine("n").data_dir(folder.path()).start().await.unwrap();
+        if round == 0 {
+            start_notes(&cluster, "n").await;
+        }
+        until_taken_over(&cluster, "n", "n").await;
         create(&cluster, &format!("round-{round}")).await;
         assert_eq!(maps(&cluster).await.0.len(), 2 + round);
         if round > 0 {

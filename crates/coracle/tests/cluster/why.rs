@@ -244,7 +244,9 @@ async fn a_volume_on_a_lost_node_is_explained_with_both_ways_out() {
     for kind in ["pvc", "pod"] {
         let explanation = why(&cluster, kind).await;
         fails(&explanation, "The only copy of claim web is on node kitchen, which is no longer in the cluster.");
-        assert!(format!("{explanation:?}").contains("kubectl delete pvc/web"));
+        let commands: Vec<&str> = explanation.advice.iter().filter_map(|advice| advice.command.as_deref()).collect();
+        let restore = "coracle volume restore web --from BACKUP --to NODE";
+        assert_eq!(commands, [restore, "kubectl delete pvc/web --wait=false"], "the safe way comes first");
     }
 }
 

@@ -1,0 +1,30 @@
+//! A server with state in a volume. `GET /add/WORD` appends a word to `/data/notes`, and every request gets the whole file.
+//!
+//! It needs only the standard library, so `rustc` builds it alone.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::{TcpListener, TcpStream};
+
+const FILE: &str = "/data/notes";
+
+fn main() -> io::Result<()> {
+    for client in TcpListener::bind("0.0.0.0:8080")?.incoming() {
+        if let Err(error) = answer(&client?) {
+            eprintln!("{error}");
+        }
+    }
+    Ok(())
+}
+
+fn answer(mut client: &TcpStream) -> io::Result<()> {
+    let head = BufReader::new(client).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+    let head: Vec<String> = head.collect();
+    let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
+    let mut file = OpenOptions::new().create(true).append(true).open(FILE)?;
+    if let Some(word) = path.strip_prefix("/add/") {
+        writeln!(file, "{word}")?;
+    }
+    let notes = fs::read_to_string(FILE)?;
+    write!(client, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{notes}", notes.len())
+}
