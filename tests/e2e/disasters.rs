@@ -129,6 +129,7 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
 
     // One machine is lost, with the only copy of a claim.
     c.kill();
+    advised(&a, "coracle volume restore");
     let removal = advised(&a, "coracle members remove");
     eventually("the others have a leader", || {
         Some(run(&a, &removal)).filter(|ran| ran.code == Some(0)).ok_or(&removal)

@@ -238,6 +238,7 @@ fn members_are_removed_until_one_is_left_and_it_goes_on() {
         members[0].coracle(&["members", "remove", &(gone + 1).to_string()]).ok();
         assert!(!members[gone].ended().success());
         write_through(&members[0], &format!("without-{gone}"));
+        assert_eq!(members[0].names("nodes").len(), gone, "the member did not register its Node again");
     }
     assert_eq!(table(&members[0]).len(), 1);
 }

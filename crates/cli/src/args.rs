@@ -693,8 +693,8 @@ pub(crate) struct BackupKey {
     pub(crate) passphrase_file: Option<PathBuf>,
 }
 
-/// Stop the survivor first. It becomes a one-member cluster with its whole log. Writes that only the lost members had are gone. Never
-/// restart those members with their old data.
+/// Use it only if the other voters are lost for good. Stop the survivor first. It becomes the only full member, with its whole log, and the
+/// workers stay. Writes that only the lost members had are gone. Never restart those members with their old data.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Recover {
     /// Confirm that the other members are permanently lost

@@ -166,6 +166,8 @@ fn read_parts(
 /// new incarnation and a revision that no client has seen. The directory appears atomically and gets its own key, in `key_directory`
 /// or beside the data. The member gets all images and volumes of the backup, whichever node had them.
 ///
+/// All earlier members count as removed, so the first start deletes their Nodes and replaces their pods.
+///
 /// # Errors
 ///
 /// As [`inspect_backup`], and when the directory exists and is not empty, or cannot be written.
@@ -213,7 +215,7 @@ fn restore_part(root: &Path, part: &Part, bytes: &mut BackupSections) -> io::Res
             let summary = archive::unpack(bytes, &staging)?;
             volumes::install(&staging, &folder)?;
             claims::record(&folder, claim);
-            coracle_disk::write_file(&root.join(volumes::RESTORED).join(name), &[])?;
+            volumes::mark_restored(root, name)?;
             return Ok(summary.has_changed);
         }
     }
@@ -240,6 +242,7 @@ fn point_volumes(store: &mut Store, term: u64, restored: &[Part], directory: &Pa
 fn build(directory: &DataDirectory, contents: &BackupContents, mut store: Store) -> Result<(), Error> {
     let mut log = coracle_disk::lock(directory)?;
     let term = contents.term + 1;
+    crate::removal::remove_all_offline(&mut store, term);
     found_anew(&mut store, term, &MemberRecord::voter(FIRST), &random_token()?);
     let mark = SnapshotMark { index: contents.index + 1, term };
     let pointer = SnapshotPointer { mark, membership: Membership::of_voters(&[FIRST]) };

@@ -220,6 +220,10 @@ impl Brain {
     fn publish(&mut self) {
         let (listed, group) = (self.plane.view().last_change(&MEMBERS), self.plane.membership());
         if self.waits.listed.as_ref().is_none_or(|(last, known)| *last != listed || known != group) {
+            // The incarnation comes first, because a peer obeys a refusal without one.
+            if let Some(network) = self.peers.network() {
+                network.incarnations.set_own(self.plane.view());
+            }
             self.peers.list(MemberRecord::all(self.plane.view()), group);
             self.waits.listed = Some((listed, group.clone()));
         }

@@ -80,7 +80,8 @@ pub(crate) fn record(folder: &Path, claim: &str) {
 pub(crate) fn advice_for_removed(directory: Option<&Path>) -> String {
     const REMOVED: &str = "this member was removed from the cluster";
     let Some(directory) = directory else { return REMOVED.into() };
-    format!("{REMOVED}; to join anew, {}", advice_to_delete(directory))
+    let keep = "rename its data directory, join under the same name, and move `volumes` from the old directory into the new one";
+    format!("{REMOVED}; to join anew and keep its claims, {keep}; or {}", advice_to_delete(directory))
 }
 
 /// The command that deletes a member's data, and the volumes that it would destroy.

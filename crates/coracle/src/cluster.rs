@@ -182,6 +182,7 @@ impl Cluster {
         if let Some((listener, address)) = listener {
             member.serve(&self.process, listener, address)?;
         }
+        start::node::start_removals(&self.process, member);
         if self.process.settings.has_controllers() {
             start::node::start_controllers(&self.process, member);
             member.spawn(

@@ -96,6 +96,7 @@ mod reconciler;
 mod recovery;
 #[cfg(feature = "wasm")]
 mod registries;
+mod removal;
 mod replica;
 mod restart;
 mod services;

@@ -12,12 +12,10 @@ use coracle_why::{Certificate, Machine, Member, Members, Role};
 
 use crate::api_server::ApiServer;
 use crate::http::HttpServer;
+use crate::member_file::CONTROL_PLANE_ROLE;
 use crate::peers::MemberReport;
 use crate::settings;
 use crate::tls::ServerCertificate;
-
-/// The label of a full member's Node. `kubectl get nodes` shows it as the role.
-const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
 
 /// The facts of a member's own start.
 #[derive(Debug)]
@@ -77,7 +75,19 @@ impl HttpServer {
             let away_since = lost.map(|lost| (self.replica.now().wall - lost.elapsed()).rfc3339());
             let address = addresses.into_iter().next();
             let (version, clock_offset, unreachable_at) = (None, None, None);
-            Member { id: id.0, name, role, votes, address, version, away_since, clock_offset, unreachable_at }
+            let is_separate = self.api.peers.is_separate(id);
+            Member {
+                id: id.0,
+                name,
+                role,
+                votes,
+                address,
+                version,
+                away_since,
+                clock_offset,
+                unreachable_at,
+                is_separate,
+            }
         };
         self.with_state_warnings(Members::new(own.0, records.into_iter().map(member).collect()))
     }

@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, RwLock};
 
-use coracle_api::Uid;
-use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput};
+use coracle_api::{Response, Uid};
+use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput, removed_node};
 use coracle_node::fake::Script;
 use coracle_node::{Input, NodeAgent};
+use coracle_raft::MemberId;
 use coracle_runtime::{ImageError, Runtime, RuntimeCommand, RuntimeEvent};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -137,6 +138,7 @@ pub(crate) struct NodeLoop {
 /// Carries out the outputs of the set.
 #[derive(Debug)]
 struct Effects {
+    member: MemberId,
     api: Arc<ApiServer>,
     logs: Arc<LogStore>,
     images: Arc<Images>,
@@ -149,13 +151,14 @@ struct Effects {
 impl NodeLoop {
     /// A loop without nodes, and its queue: they come by [`News::Join`].
     pub(crate) fn new(
+        member: MemberId,
         api: Arc<ApiServer>,
         (logs, images, metrics): (Arc<LogStore>, Arc<Images>, Arc<Metrics>),
         address: watch::Receiver<Option<IpAddr>>,
         scripts: BTreeMap<String, Script>,
     ) -> (Self, mpsc::UnboundedSender<News>) {
         let ((sender, news), set) = (mpsc::unbounded_channel(), NodeSet::new(scripts, api.fork_rng()));
-        let effects = Effects { api, logs, images, metrics, news: sender.clone(), real: BTreeMap::new() };
+        let effects = Effects { member, api, logs, images, metrics, news: sender.clone(), real: BTreeMap::new() };
         (Self { set, news, address, unlisted: Vec::new(), effects }, sender)
     }
 
@@ -285,8 +288,12 @@ impl Effects {
         match output {
             NodeSetOutput::Request(id, request) => {
                 let (api, news) = (Arc::clone(api), self.news.clone());
+                let refusal = removed_node::refusal_of_registration(&api.replica.view(), self.member, &request);
                 tokio::spawn(async move {
-                    let response = api.respond(request).await;
+                    let response = match refusal {
+                        Some(status) => Response::json(status.code, status.to_json()),
+                        None => api.respond(request).await,
+                    };
                     let _ = news.send(News::Input(NodeSetInput::Answer(node, id, response)));
                 });
             }

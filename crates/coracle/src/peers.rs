@@ -5,6 +5,7 @@ mod bulk;
 pub(crate) mod credentials;
 pub(crate) mod frame;
 mod idle;
+mod incarnations;
 mod network;
 mod passage;
 mod paths;
@@ -197,6 +198,11 @@ impl Peers {
     /// Whether a member is known not to answer.
     pub(crate) fn is_away(&self, id: MemberId) -> bool {
         self.network.get().map_or_else(|| self.inputs_of(id, id).is_none(), |network| network.is_silent(id))
+    }
+
+    /// Whether a member has become a separate cluster by a recovery.
+    pub(crate) fn is_separate(&self, id: MemberId) -> bool {
+        self.network.get().is_some_and(|network| network.is_separate(id))
     }
 
     /// The addresses of a member on another machine, each with the reason why it failed, while no path works.

@@ -14,6 +14,7 @@ pub use crate::images::{Image, ImageDetails, ImageDirectory, ImageRecord};
 pub use crate::manifest::report::Report;
 pub use crate::manifest::run::Verb;
 pub use crate::member_file::{last_address, last_members};
+pub use crate::recovery::Recovery;
 #[cfg(feature = "docker")]
 pub use crate::recovery::delete_container_files;
 #[cfg(feature = "wasm")]

@@ -12,7 +12,7 @@ use coracle_raft::{EntryKind, MemberId, Membership, Restored, SnapshotMark, Snap
 use coracle_store::{Entry, Store, StoreOptions, View};
 
 use crate::tls::random_token;
-use crate::{Error, ErrorKind, restart};
+use crate::{Error, ErrorKind, removal, restart, volumes};
 
 /// The result of a recovery.
 ///
@@ -49,6 +49,10 @@ pub struct Recovered {
     pub unreadable: Vec<String>,
     /// The claims whose only copy is on a lost member, each as `NAMESPACE/NAME (on NODE)`.
     pub stranded: Vec<String>,
+    /// The names of the other full members, which are removed.
+    pub removed: Vec<String>,
+    /// The names of the workers, which stay members and keep their volumes.
+    pub workers: Vec<String>,
 }
 
 /// One member's data.
@@ -61,42 +65,94 @@ struct Survivor {
     raft: Restored,
 }
 
-/// Turns a data directory into a one-member cluster. Recovery applies the whole log and marks every other member as removed. The
-/// cluster gets a new incarnation, and its revision jumps, so clients list again. In a shared directory the survivor is `member`, or
-/// the member with the newest log. Never start the other members with their old data: they would continue the old cluster.
+/// Turns a data directory into a cluster with one full member. Recovery applies the whole log and removes every other full member, so the
+/// next start deletes their Nodes and replaces their pods. Workers stay. The cluster gets a new incarnation, and its revision jumps, so
+/// clients list again. In a shared directory the survivor is `member`, or the member with the newest log.
+///
+/// Never start the removed members with their old data: they would continue the old cluster.
 ///
 /// # Errors
 ///
 /// When the directory is in use, is not a cluster's, or cannot be read or written. A failure loses nothing, and you can try again.
 pub fn recover(directory: &Path, member: Option<u64>) -> Result<Recovered, Error> {
-    if !directory.join(MARK).exists() {
-        let message = format!("{} is not a cluster's data directory", directory.display());
-        return Err(Error::new(ErrorKind::Invalid, message));
-    }
-    crate::member_file::MemberFile::check_is_full(directory, "it has no state to recover")?;
-    let whole = DataDirectory::open(directory, None)?;
-    let (mut survivors, mut unreadable) = (Vec::new(), Vec::new());
-    for folder in whole.member_folders()? {
-        match read(&whole, &folder) {
-            Ok(survivor) => survivors.push(survivor),
-            Err(error) if error.kind() == ErrorKind::Corrupt && !folder.is_empty() => {
-                unreadable.push(format!("{folder}: {error}"));
-            }
-            Err(error) => return Err(error),
+    Recovery::prepare(directory, member)?.commit()
+}
+
+/// A recovery that has written nothing yet. It holds the lock of the survivor's log.
+#[derive(Debug)]
+pub struct Recovery {
+    whole: DataDirectory,
+    /// The survivor's subdirectory; empty unless several members share the directory.
+    folder: String,
+    log: LogFile,
+    store: Store,
+    pointer: SnapshotPointer,
+    /// The names of the survivor's volumes.
+    volumes: Vec<String>,
+    outcome: Recovered,
+}
+
+impl Recovery {
+    /// Reads the directory, and computes the result of [`recover`] in memory.
+    ///
+    /// # Errors
+    ///
+    /// When the directory is in use, is not a cluster's, or cannot be read.
+    pub fn prepare(directory: &Path, member: Option<u64>) -> Result<Self, Error> {
+        if !directory.join(MARK).exists() {
+            let message = format!("{} is not a cluster's data directory", directory.display());
+            return Err(Error::new(ErrorKind::Invalid, message));
         }
+        crate::member_file::MemberFile::check_is_full(directory, "it has no state to recover")?;
+        let whole = DataDirectory::open(directory, None)?;
+        let mut survivors = Vec::new();
+        let mut unreadable = Vec::new();
+        for folder in whole.member_folders()? {
+            match read(&whole, &folder) {
+                Ok(survivor) => survivors.push(survivor),
+                Err(error) if error.kind() == ErrorKind::Corrupt && !folder.is_empty() => {
+                    unreadable.push(format!("{folder}: {error}"));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if let Some(member) = member {
+            survivors.retain(|survivor| survivor.id.0 == member);
+        }
+        let newest = survivors.into_iter().max_by_key(Survivor::last);
+        let none = || Error::new(ErrorKind::Invalid, format!("{} has no member to recover", directory.display()));
+        plan(whole, newest.ok_or_else(none)?, unreadable)
     }
-    if let Some(member) = member {
-        survivors.retain(|survivor| survivor.id.0 == member);
+
+    /// What [`Self::commit`] will return, apart from [`Recovered::aside`].
+    pub fn outcome(&self) -> &Recovered {
+        &self.outcome
     }
-    let newest = survivors.into_iter().max_by_key(Survivor::last);
-    let none = || Error::new(ErrorKind::Invalid, format!("{} has no member to recover", directory.display()));
-    let survivor = newest.ok_or_else(none)?;
-    let folder = survivor.folder.clone();
-    let mut recovered = found(&whole, survivor)?;
-    if !folder.is_empty() {
-        recovered.aside = whole.move_up(&folder, &format!("before-recovery-{}", recovered.revision))?;
+
+    /// Writes the new state, where a cluster of one member has its log.
+    ///
+    /// # Errors
+    ///
+    /// When the directory cannot be written. A failure loses nothing.
+    pub fn commit(self) -> Result<Recovered, Error> {
+        let Self { whole, folder, mut log, store, pointer, volumes, mut outcome } = self;
+        let is_shared = !folder.is_empty();
+        if is_shared {
+            // The member's name loses its number, so its new node must take the volumes over.
+            let own = whole.path().join(&folder);
+            for volume in &volumes {
+                volumes::mark_restored(&own, volume).map_err(|source| Error::file("write", &own, source))?;
+            }
+            // The survivor's own log stays until the new one is complete, so that a crash loses nothing.
+            log = lock(&whole)?;
+        }
+        begin_anew(&whole, &mut log, pointer, &store.view().snapshot())?;
+        drop(log);
+        if is_shared {
+            outcome.aside = whole.move_up(&folder, &format!("before-recovery-{}", outcome.revision))?;
+        }
+        Ok(outcome)
     }
-    Ok(Recovered { unreadable, ..recovered })
 }
 
 fn read(whole: &DataDirectory, folder: &str) -> Result<Survivor, Error> {
@@ -115,12 +171,10 @@ impl Survivor {
     }
 }
 
-/// Applies all that the log has, and begins a log of one member behind it, where a cluster of one member has its log. Where several
-/// members shared the directory the survivor's own log stays until that is done, so that a crash loses nothing.
-fn found(whole: &DataDirectory, survivor: Survivor) -> Result<Recovered, Error> {
+/// Applies all that the survivor's log has, and removes the other full members.
+fn plan(whole: DataDirectory, survivor: Survivor, unreadable: Vec<String>) -> Result<Recovery, Error> {
     let (last_term, index) = survivor.last();
-    let survivor_shared = !survivor.folder.is_empty();
-    let Survivor { directory, mut log, store, raft, id, .. } = survivor;
+    let Survivor { folder, directory, log, store, raft, id } = survivor;
     let mut store = store.unwrap_or_else(|| Store::new(StoreOptions::default()));
     for entry in raft.entries.iter().filter(|entry| entry.index > raft.snapshot.mark.index) {
         if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
@@ -131,41 +185,46 @@ fn found(whole: &DataDirectory, survivor: Survivor) -> Result<Recovered, Error> 
             store.apply(entry.term, &Entry::decode(&entry.data).map_err(unreadable)?);
         }
     }
-    let time = store.view().time();
-    // The survivor of a shared directory becomes member 1. A machine's own member keeps its id.
-    let first = if survivor_shared { MemberId(1) } else { id };
-    let known = MemberRecord::find(&store.view(), id);
-    let stranded = claims_of_others(&store.view(), id);
+    let view = store.view();
+    let term = raft.hard_state.term.max(last_term) + 1;
+    let known = MemberRecord::find(&view, id);
+    let others = MemberRecord::all(&view).into_iter().filter(|other| other.id != id && other.wants != Wants::Removed);
+    let (lost, workers): (Vec<_>, Vec<_>) = others.partition(|other| other.wants.is_full());
+    removal::remove_offline(&mut store, term, &lost);
+    // A machine's own member keeps its id. The survivor of a shared directory becomes member 1, so its old self is removed, too.
+    let mut first = id;
+    if !folder.is_empty() {
+        first = MemberId(1);
+        removal::remove_offline(&mut store, term, known.as_slice());
+    }
+    let volumes = known.iter().flat_map(|known| view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &known.name));
+    let volumes = volumes.map(|volume| volume.key().name.to_string()).collect();
     let record =
         known.map_or(MemberRecord::voter(first), |known| MemberRecord { id: first, wants: Wants::Voter, ..known });
-    let term = raft.hard_state.term.max(last_term) + 1;
     found_anew(&mut store, term, &record, &random_token()?);
     let mark = SnapshotMark { index: index + 1, term };
     let pointer = SnapshotPointer { mark, membership: Membership::of_voters(&[first]) };
-    if survivor_shared {
-        log = lock(whole)?;
-    }
-    begin_anew(whole, &mut log, pointer, &store.view().snapshot())?;
-    Ok(Recovered {
+    let outcome = Recovered {
         member: id.0,
         index,
         term: last_term,
         commit: raft.hard_state.commit.max(raft.snapshot.mark.index),
-        time: time.rfc3339(),
+        time: view.time().rfc3339(),
         revision: store.view().revision().0,
         aside: None,
-        unreadable: Vec::new(),
-        stranded,
-    })
+        unreadable,
+        stranded: claims_on(&view, &lost),
+        removed: lost.into_iter().map(|member| member.name).collect(),
+        workers: workers.into_iter().map(|worker| worker.name).collect(),
+    };
+    Ok(Recovery { whole, folder, log, store, pointer, volumes, outcome })
 }
 
-/// The claims of the local volumes on all members but one.
-fn claims_of_others(view: &View, survivor: MemberId) -> Vec<String> {
-    let others =
-        MemberRecord::all(view).into_iter().filter(|other| other.id != survivor && other.wants != Wants::Removed);
+/// The claims of the local volumes on these members.
+fn claims_on(view: &View, members: &[MemberRecord]) -> Vec<String> {
     let mut claims = Vec::new();
-    for MemberRecord { name, .. } in others {
-        let volumes = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &name);
+    for MemberRecord { name, .. } in members {
+        let volumes = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, name);
         claims.extend(volumes.map(|volume| format!("{} (on {name})", volume.attribute(attribute::CLAIM))));
     }
     claims.sort();

@@ -28,7 +28,7 @@ use crate::transfer::{self, Chunks, Link, VOLUME_FILES, blocking};
 /// volumes that `snapshot restore` has made.
 pub(crate) const STAGING: &str = "volumes-staging";
 const UPLOADS: &str = "volumes-uploads";
-pub(crate) const RESTORED: &str = "volumes-restored";
+const RESTORED: &str = "volumes-restored";
 
 /// The largest piece of a restore's upload.
 pub(crate) const UPLOAD_PIECE_BYTES_MAX: usize = 1 << 20;
@@ -164,6 +164,11 @@ fn remove_old_uploads(root: &Path) {
             let _ = fs::remove_file(upload.path());
         }
     }
+}
+
+/// Makes the next node that starts in a data directory take a volume over, whichever node the volume names.
+pub(crate) fn mark_restored(root: &Path, volume: &str) -> io::Result<()> {
+    coracle_disk::write_file(&root.join(RESTORED).join(volume), &[])
 }
 
 /// Removes what an earlier process left of its moves, and returns the names of the restored volumes.

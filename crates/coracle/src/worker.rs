@@ -10,7 +10,7 @@ use bytes::Bytes;
 use coracle_api::{Reason, Revision, Status};
 use coracle_base::wire;
 use coracle_disk::DataDirectory;
-use coracle_engine::worker::{Call, Item, Position, VERSION, changes_of, items_of};
+use coracle_engine::worker::{Call, Item, Position, Reached, VERSION, changes_of, items_of, upstreams};
 use coracle_engine::{Input, MEMBERS, MemberRecord, PeerMessage, Published as _, QuorumLoss, unavailable};
 use coracle_network::Unanswered;
 use coracle_raft::{MemberId, Membership};
@@ -64,11 +64,12 @@ impl Worker {
     /// Follows one full member after another.
     async fn follow(&self, publisher: &Publisher) {
         let (mut store, mut heard, mut told) = (self.load(), Instant::now(), String::new());
+        self.network.incarnations.set_own(&store.view());
         self.list(self.network.roster.records());
         // Workers begin with different members, so that they share the load.
         for turn in self.network.me.0 as usize..usize::MAX {
             let members = self.network.roster.electorate(self.network.me, usize::MAX);
-            let reached: Vec<MemberId> = members.iter().copied().filter(|id| self.network.reaches(*id)).collect();
+            let reached = upstreams(&self.connected(&members), heard.elapsed());
             if let Some(member) = turn.checked_rem(reached.len()).map(|index| reached[index]) {
                 let Err(error) = self.mirror(member, &mut store, publisher).await;
                 if self.network.upstream.send_replace(None).is_some() {
@@ -85,6 +86,14 @@ impl Worker {
             }
             sleep(RETRY).await;
         }
+    }
+
+    /// Those of the members that this worker is connected to.
+    fn connected(&self, members: &[MemberId]) -> Vec<Reached> {
+        // A worker without objects has no cluster to be taken from.
+        let has_objects = self.network.incarnations.own().is_some();
+        let connected = members.iter().copied().filter(|id| self.network.reaches(*id));
+        connected.map(|id| Reached { id, is_separate: has_objects && self.network.is_separate(id) }).collect()
     }
 
     /// Applies a member's stream until it fails.
@@ -111,6 +120,7 @@ impl Worker {
             store.mirror(position.revision, self.replica.now().wall, changes);
             let view = store.view();
             if is_first || view.last_change(&MEMBERS) != before.last_change(&MEMBERS) {
+                self.network.incarnations.set_own(&view);
                 self.list(MemberRecord::all(&view));
             }
             if std::mem::take(&mut is_first) {

@@ -125,9 +125,9 @@ impl fmt::Display for Remedy {
         match self {
             Self::PutBack => write!(f, "put the file back from its copy; without one, {}", Self::Replace),
             Self::Replace => f.write_str(
-                "if the other members have a majority, remove this one (`coracle members remove`) and join with an empty \
-                 directory; otherwise run `coracle recover` on another member, or restore a backup (`coracle snapshot \
-                 restore`) if there is none; keep the old directory, which has the volumes",
+                "keep this directory, which has the volumes; if the other members have a majority, remove this one \
+                 (`coracle members remove`) and join with an empty directory; otherwise run `coracle recover` on another \
+                 member, or, if there is none, restore a backup (`coracle snapshot restore`), which lacks later writes",
             ),
             Self::Recover => f.write_str(
                 "run `coracle recover --force-new-cluster` on this data directory, which continues with the newest log of \

@@ -70,6 +70,6 @@ impl ClusterRecord {
     }
 }
 
-fn key() -> ObjectKey {
+pub(crate) fn key() -> ObjectKey {
     ObjectKey::new(CLUSTERS, "", NAME)
 }

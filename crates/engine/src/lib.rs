@@ -23,6 +23,7 @@ mod peer;
 mod quorum;
 mod readiness;
 mod recovery;
+pub mod removed_node;
 mod request;
 mod reserve;
 mod small_members;

@@ -107,6 +107,13 @@ impl MemberRecord {
         (!removed).then(|| self.write(Precondition::At(key(self.id), before.revision())))
     }
 
+    /// Marks the member as removed, and its node for deletion. `None` as for [`Self::update`].
+    pub fn remove(&self, view: &View) -> Option<Transaction> {
+        let mut transaction = Self { wants: Wants::Removed, ..self.clone() }.update(view)?;
+        transaction.writes.push(crate::removed_node::mark(&self.name));
+        Some(transaction)
+    }
+
     /// Writes the member unconditionally, for a recovered cluster without other writers.
     pub(crate) fn replace(&self) -> Transaction {
         Transaction { preconditions: Vec::new(), ..self.write(Precondition::Absent(key(self.id))) }

@@ -3,22 +3,19 @@
 use coracle_store::{Entry, Store};
 
 use crate::cluster_record::ClusterRecord;
-use crate::members::{MemberRecord, Wants};
+use crate::members::MemberRecord;
 
 /// How far the revision jumps. No cluster writes this much between a backup and its loss, so no client sees time go back.
 pub const REVISION_JUMP: u64 = 1_000_000_000;
 
-/// Turns a state into a one-member cluster of `survivor`, and marks every other member as removed. The cluster gets a new
-/// incarnation. All earlier revisions count as compacted, so clients list again. A list that is empty stays so.
+/// Begins a new incarnation of the cluster with `survivor`. The caller has removed every other full member.
+///
+/// All earlier revisions count as compacted, so clients list again. A list of members that is empty stays so.
 pub fn found_anew(store: &mut Store, term: u64, survivor: &MemberRecord, incarnation: &str) {
     let view = store.view();
-    let records = MemberRecord::all(&view);
     let mut entry = Entry::at(view.time());
-    if !records.is_empty() {
+    if !MemberRecord::all(&view).is_empty() {
         entry.transactions.push(survivor.replace());
-    }
-    for record in records.into_iter().filter(|record| record.id != survivor.id && record.wants != Wants::Removed) {
-        entry.transactions.push(MemberRecord { wants: Wants::Removed, ..record }.replace());
     }
     let mut record = ClusterRecord::of(&view);
     incarnation.clone_into(&mut record.incarnation);
@@ -37,7 +34,7 @@ mod tests {
     use coracle_store::StoreOptions;
 
     use super::*;
-    use crate::members::MEMBERS;
+    use crate::members::{MEMBERS, Wants};
 
     fn record(id: u64, wants: Wants) -> MemberRecord {
         MemberRecord {
@@ -59,12 +56,12 @@ mod tests {
     }
 
     #[test]
-    fn one_member_is_left_and_everybody_else_is_removed() {
-        let mut store = with_members(&[record(1, Wants::Voter), record(2, Wants::Auto), record(3, Wants::Worker)]);
+    fn the_survivor_votes_in_a_new_incarnation_and_a_worker_stays() {
+        let mut store = with_members(&[record(1, Wants::Removed), record(2, Wants::Auto), record(3, Wants::Worker)]);
         let survivor = MemberRecord { wants: Wants::Voter, ..record(2, Wants::Auto) };
         found_anew(&mut store, 9, &survivor, "second life");
         let view = store.view();
-        assert_eq!(MemberRecord::all(&view), [record(1, Wants::Removed), survivor, record(3, Wants::Removed)]);
+        assert_eq!(MemberRecord::all(&view), [record(1, Wants::Removed), survivor, record(3, Wants::Worker)]);
         assert_eq!(ClusterRecord::of(&view).incarnation, "second life");
         assert_eq!(view.time(), Timestamp::from_secs(7), "no time has passed");
     }

@@ -4,25 +4,28 @@ use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
 use coracle_api::storage;
 use coracle_api::typed::{Event, Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
 
-use crate::Sight;
 use crate::finding::Finding;
 use crate::value::{Reported, scope, word};
+use crate::{Role, Sight};
 
 pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
     let (name, volume) = (claim.metadata().name(), claim.spec().volume_name());
     if claim.metadata().deletion_timestamp().is_some()
         && let Some(user) = user(sight, claim)
     {
-        return Finding::waiting(format!("The deletion of claim {name} waits for pod {user}, which uses it.")).run(
-            "Delete the pod, if its data may go.",
-            format!("kubectl delete pod/{}{}", word(&user), scope(claim.json())),
-        );
+        return Finding::waiting(format!("The deletion of claim {name} waits for pod {user}, which uses it."))
+            .run("The claim's files may go with it. To keep them, save a backup first.", "coracle snapshot save BACKUP")
+            .run(
+                "Delete the pod, if its data may go.",
+                format!("kubectl delete pod/{}{}", word(&user), scope(claim.json())),
+            );
     }
     Finding::of_finalizers(claim.json()).unwrap_or_else(|| match claim.status().phase() {
         "Bound" => out_of_reach(sight, claim)
             .unwrap_or_else(|| Finding::healthy(format!("Claim {name} is bound to the volume {volume}."))),
         "Lost" => Finding::failing(format!("Claim {name} has lost its volume {volume}."))
-            .advise("Restore the PersistentVolume, or create the claim anew."),
+            .advise("Create the PersistentVolume again, if its files still exist.")
+            .advise("Otherwise delete the claim. Then `coracle volume restore` creates it from a backup, or you create an empty one."),
         _ if !volume.is_empty() && matches!(sight.object(PERSISTENT_VOLUMES, "", volume), Ok(None)) => {
             Finding::failing(format!("Claim {name} needs the PersistentVolume {volume}, which does not exist."))
                 .run("Create the volume, or name an existing one.", "kubectl get pv")
@@ -31,29 +34,53 @@ pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Findi
     })
 }
 
-/// A local volume whose node is lost or removed.
+/// A local volume whose node is lost or removed. The advice begins with the way that loses nothing, and ends with the one that loses all.
 fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
     let volume = sight.object(PERSISTENT_VOLUMES, "", claim.spec().volume_name()).ok()??;
-    let (name, node) = (claim.metadata().name(), PersistentVolume(&volume).local_node()?);
-    let (state, remedy) = match sight.object(NODES, "", node).ok()? {
-        None => (
-            "no longer in the cluster",
-            "Its data directory still has the files, in the folder volumes. Copy them from there.",
-        ),
+    let name = claim.metadata().name();
+    let node = PersistentVolume(&volume).local_node()?;
+    let failing = |state| {
+        Finding::failing(format!("The only copy of claim {name} is on node {node}, which is {state}."))
+            .detail("Coracle does not replicate volumes.")
+    };
+    let mut finding = match sight.object(NODES, "", node).ok()? {
+        None => failing("no longer in the cluster").advise(format!(
+            "If that machine still has its disk, nothing is lost: rename its data directory, let it join again as {node}, \
+             and move `volumes` from the old directory into the new one."
+        )),
         Some(object) if sight.away(node).is_some() || Node(&object).ready().status() == "Unknown" => {
-            ("lost", "Start the member on that machine. Its files are then back.")
+            failing("lost").advise("Start the member on that machine. Its files are then back.")
         }
         Some(_) => return None,
     };
-    Some(
-        Finding::failing(format!("The only copy of claim {name} is on node {node}, which is {state}."))
-            .detail("Coracle does not replicate volumes.")
-            .advise(remedy)
-            .run(
-                "To go on without those files, delete the claim and its pod, and create the claim anew. A StatefulSet does the last step itself.",
-                format!("kubectl delete pvc/{}{} --wait=false", word(name), scope(claim.json())),
-            ),
-    )
+    if let Some(member) = sight.away(node) {
+        finding = finding.run(
+            "If the machine is gone for good, remove its member, so that the pods are replaced. That deletes no files.",
+            format!("coracle members remove {}", member.id),
+        );
+    }
+    let scope = scope(claim.json());
+    let target = spare_node(sight).unwrap_or_else(|| "NODE".into());
+    let finding = finding
+        .run(
+            "Without that machine, restore the claim from a file of `coracle snapshot save`. Later writes are missing there.",
+            format!("coracle volume restore {}{scope} --from BACKUP --to {}", word(name), word(&target)),
+        )
+        .run(
+            "Only if you have no backup: delete the claim and its pod, and create the claim anew, empty. A StatefulSet does the last step itself.",
+            format!("kubectl delete pvc/{}{scope} --wait=false", word(name)),
+        );
+    Some(Finding { is_advice_complete: true, ..finding })
+}
+
+/// The node of a full member that can take a restored claim. Only the user can decide to trust a worker with the files.
+fn spare_node(sight: &Sight<'_>) -> Option<String> {
+    let full = sight.members?.items.iter().filter(|member| !matches!(member.role, Role::Away | Role::Worker));
+    let takes_pods = |name: &&String| {
+        let node = sight.object(NODES, "", name).ok().flatten();
+        node.is_some_and(|node| Node(&node).is_ready() && !Node(&node).spec().unschedulable())
+    };
+    full.map(|member| &member.name).find(takes_pods).cloned()
 }
 
 fn pending(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {

@@ -54,7 +54,7 @@ pub struct Explanation {
     pub cause: String,
     /// Further sentences.
     pub details: Vec<String>,
-    /// At most two things to do.
+    /// At most two things to do, or every way to the files of a claim on a lost node.
     pub advice: Vec<Advice>,
     /// The changes around the first failure, the oldest first.
     pub changes: Vec<Moment>,
@@ -117,7 +117,8 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
         .object(key.resource.clone(), &key.namespace, &key.name)
         .map_err(|_| Status::forbidden(&key.resource, &key.name, "the caller may not get it"))?
         .ok_or_else(|| Status::not_found(&key.resource, &key.name))?;
-    let Finding { verdict, cause, details, mut advice, mut involved, logs: wanted, .. } = find(sight, &object);
+    let Finding { verdict, cause, details, mut advice, is_advice_complete, mut involved, logs: wanted, .. } =
+        find(sight, &object);
     let subject = title(&object);
     involved.insert(0, object);
     let mut changes = Vec::new();
@@ -126,11 +127,15 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
         let found = history::changes(sight, Pod(pod));
         // A configuration can only explain the failure of a program that has run.
         let suspects = found.review.filter(|_| !wanted.is_empty()).into_iter().chain(found.undo);
-        let place = advice.len().min(1);
-        advice.splice(place..place, suspects);
+        if !is_advice_complete {
+            let place = advice.len().min(1);
+            advice.splice(place..place, suspects);
+        }
         changes = found.moments;
     }
-    advice.truncate(ADVICE_MAX);
+    if !is_advice_complete {
+        advice.truncate(ADVICE_MAX);
+    }
     let mut logs: Vec<Log> = Vec::new();
     for log in sight.logs.iter().filter(|log| !log.lines.is_empty()) {
         let lines: Vec<String> = log.lines.iter().map(|text| line(text)).collect();

@@ -12,6 +12,8 @@ pub(crate) struct Finding {
     pub(crate) cause: String,
     pub(crate) details: Vec<String>,
     pub(crate) advice: Vec<Advice>,
+    /// Whether the advice lists all ways out of a loss of data, the safest first. The explanation then neither shortens nor extends it.
+    pub(crate) is_advice_complete: bool,
     /// The other objects on the way to the cause. Their history belongs to the explanation.
     pub(crate) involved: Vec<Value>,
     /// The logs that hold evidence, without lines.
@@ -38,7 +40,7 @@ pub(crate) enum Weight {
 impl Finding {
     fn new(verdict: Verdict, weight: Weight, cause: &str) -> Self {
         let (details, advice, involved, logs) = Default::default();
-        Self { verdict, cause: line(cause), details, advice, involved, logs, weight }
+        Self { verdict, cause: line(cause), details, advice, is_advice_complete: false, involved, logs, weight }
     }
 
     pub(crate) fn healthy(cause: impl AsRef<str>) -> Self {

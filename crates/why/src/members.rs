@@ -47,6 +47,9 @@ pub struct Member {
     pub clock_offset: Option<i64>,
     /// Where it was asked and no path works: each `ADDRESS:PORT` that the observer dialled, with the error in brackets.
     pub unreachable_at: Option<String>,
+    /// Whether `coracle recover` has made a separate cluster of it.
+    #[serde(default)]
+    pub is_separate: bool,
 }
 
 /// All members.
@@ -58,7 +61,7 @@ pub struct Members {
     pub leader: Option<u64>,
     /// One sentence about the next loss.
     pub summary: String,
-    /// Sentences about wrong clocks, unreachable addresses, and silent voters that another member could replace.
+    /// Sentences about wrong clocks, unreachable addresses, separate clusters, and silent voters that another member could replace.
     #[serde(default)]
     pub warnings: Vec<String>,
     /// The members, by id.
@@ -89,8 +92,16 @@ impl Members {
         }
         let leader = items.iter().find(|member| member.role == Role::Leader).map(|member| member.id);
         let warnings = wrong_clocks(&items).chain(unreachable(own, &items));
+        let warnings = warnings.chain(separate_clusters(&items, spare.is_some()));
         let warnings = warnings.chain(leader.and_then(|_| wasted_vote(&items))).collect();
         Self { own, leader, summary, warnings, items }
+    }
+
+    /// Whether the observer reaches more than half of the voters.
+    pub fn has_majority(&self) -> bool {
+        let voters = self.items.iter().filter(|member| member.votes);
+        let present = voters.clone().filter(|member| member.role != Role::Away).count();
+        self.items.len() == 1 || present > voters.count() / 2
     }
 
     /// Replaces this list with a newer one, and returns one line for each change.
@@ -152,6 +163,24 @@ fn unreachable(own: u64, members: &[Member]) -> impl Iterator<Item = String> {
     })
 }
 
+/// Names the members that were recovered, and says how to return to one cluster without losing either one's data.
+fn separate_clusters(members: &[Member], has_majority: bool) -> impl Iterator<Item = String> {
+    members.iter().filter(|member| member.is_separate).map(move |Member { id, name, .. }| {
+        let remedy = if has_majority {
+            format!("This cluster has its majority. To keep it, stop {name} and run: coracle members remove {id}")
+        } else {
+            format!(
+                "To keep this cluster, start its other voters. \
+                 To keep that of {name}, stop this member, rename its data directory, and join {name}."
+            )
+        };
+        format!(
+            "{name} has become a separate cluster by `coracle recover`. \
+             Each cluster may have writes that the other lacks, so keep the data of both. {remedy}"
+        )
+    })
+}
+
 /// A machine that has lost its data directory joins as a new member, and its old self keeps the vote.
 fn wasted_vote(members: &[Member]) -> Option<String> {
     let Member { id, name, .. } = members.iter().find(|member| member.votes && member.role == Role::Away)?;
@@ -178,6 +207,7 @@ mod tests {
             away_since: None,
             clock_offset: None,
             unreachable_at: None,
+            is_separate: false,
         };
         Members::new(1, (1..).zip(["desk", "laptop", "kitchen"]).zip(roles).map(member).collect())
     }
@@ -226,6 +256,19 @@ mod tests {
         assert_eq!(warnings([0, 2, -3]), "");
         assert!(warnings([0, 1, 4 * 3600 + 1]).starts_with("The clock of kitchen is 4h ahead of that of laptop."));
         assert!(warnings([0, 300, 301]).starts_with("The clock of desk is 5m behind that of laptop."));
+    }
+
+    #[test]
+    fn only_a_majority_is_advised_to_remove_a_recovered_member() {
+        let with_separate = |roles: [Role; 3]| {
+            let mut items = members(3, &roles).items;
+            items[2].is_separate = true;
+            Members::new(1, items)
+        };
+        let majority = with_separate([Leader, Follower, Away]);
+        assert!(majority.has_majority() && majority.warnings[0].ends_with("coracle members remove 3"));
+        let alone = with_separate([Follower, Away, Away]);
+        assert!(!alone.has_majority() && alone.warnings[0].contains("start its other voters"));
     }
 
     #[test]

@@ -94,6 +94,7 @@ async fn list(which: &Which) -> Result<()> {
     table(&rows);
     if !members.iter().any(|member| member["status"]["role"] == "Leader") {
         say("The cluster has no leader and accepts no writes. A majority of the voters must run and reach each other.");
+        say("If they are lost for good, `coracle status` shows how to recover.");
     }
     if let Some(line) = upgrade(&members, list["featureLevel"].as_u64()) {
         say(&line);
@@ -191,6 +192,9 @@ async fn warn_of_removal(connection: &Connection, id: u64) -> Result<bool> {
     let heading = format!("The only copy of these claims is on {node}. After the removal their pods cannot start:");
     let has_claims = claims::warn(&heading, &claims::local(connection, Some(&node)).await);
     if !member["status"].is_null() {
+        if has_claims {
+            note("To keep them available, move each one first: coracle volume move CLAIM -n NAMESPACE --to NODE");
+        }
         return Ok(has_claims);
     }
     let running = format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed");
@@ -216,6 +220,9 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     // The removal may revoke this command's own token.
     let secrets = claims::items(&connection, SECRETS, "Secrets").await;
     let removal = ask(&connection, "remove", id).await?;
+    if removal["isNodeDeleted"] == false {
+        note("Its Node or some of its pods are not deleted yet. The members keep trying, and log any refusal.");
+    }
     let is_done = if removal["revokesClient"] == true {
         note("This command used the member's own token, which is revoked now.");
         true

@@ -1,20 +1,25 @@
 //! `coracle recover`: make a cluster of one survivor, and report which writes may be lost.
 
 use anyhow::{Result, bail};
+use coracle::Recovered;
+use coracle::program::{Recovery, shell_word};
 
+use super::claims;
 use crate::args::Recover;
 use crate::connection;
-use crate::terminal::say;
+use crate::terminal::{ask, note, say};
 
 pub(crate) fn run(recover: &Recover) -> Result<()> {
     if !recover.force_new_cluster {
         bail!("pass --force-new-cluster to confirm that the other members are permanently lost");
     }
     let directory = recover.data_dir.clone().map_or_else(connection::default_data_dir, Ok)?;
-    let recovered = coracle::recover(&directory, recover.member)?;
-    for unreadable in &recovered.unreadable {
-        say(&format!("Not usable: {unreadable}"));
+    let recovery = Recovery::prepare(&directory, recover.member)?;
+    warn(recovery.outcome());
+    if !recover.yes && !ask("Make a new cluster of this member?") {
+        bail!("nothing was done; pass --yes to recover without confirmation");
     }
+    let recovered = recovery.commit()?;
     say(&format!(
         "Member {} continues alone, with everything up to entry {} of term {}, made at {}.",
         recovered.member, recovered.index, recovered.term, recovered.time
@@ -24,14 +29,32 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
         recovered.commit
     ));
     say("Later writes of other members are lost. Do not restart those members with their old data.");
-    super::claims::warn(
-        "The only copy of these claims is on a lost member, so their pods cannot start:",
-        &recovered.stranded,
-    );
+    if !recovered.workers.is_empty() {
+        say(&format!("These workers stay members, and keep their volumes: {}.", recovered.workers.join(", ")));
+    }
     if let Some(aside) = &recovered.aside {
         say(&format!("The data of the other members is now in {}.", aside.display()));
     }
     say(&format!("Revisions begin at {}: clients list again.", recovered.revision));
-    say(&format!("Start it: coracle up --data-dir {}", coracle::program::shell_word(&directory)));
+    say(&format!("Start it: coracle up --data-dir {}", shell_word(&directory)));
+    if !recovered.stranded.is_empty() {
+        say("Then `coracle why pvc/NAME` shows how to get the files of each lost claim back.");
+    }
     Ok(())
+}
+
+/// Lists what the recovery gives up, before the user confirms it.
+fn warn(outcome: &Recovered) {
+    for unreadable in &outcome.unreadable {
+        note(&format!("Not usable: {unreadable}"));
+    }
+    note(&format!(
+        "The last write of member {} was made at {}. Later ones will be missing.",
+        outcome.member, outcome.time
+    ));
+    claims::warn(
+        "Recovery removes these members for good. If they are only switched off or cut off, bring them back instead:",
+        &outcome.removed,
+    );
+    claims::warn("The only copy of these claims is on a lost member, so their pods cannot start:", &outcome.stranded);
 }

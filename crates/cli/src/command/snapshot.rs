@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use coracle::program::shell_word;
 use coracle::{BackupSummary, ErrorKind};
 use coracle_disk::NewFile;
 use serde_json::json;
@@ -46,6 +47,7 @@ async fn save(file: &Path, passphrase_file: Option<&Path>, state_only: bool, whi
                 ),
                 None => "It is encrypted with the passphrase: without it nobody can restore the backup.".into(),
             });
+            say_how_to_restore(file, passphrase_file, summary.key_file.as_deref());
             say_files(&summary);
             check_is_complete(&summary, "the backup is saved, but it lacks")
         }
@@ -56,6 +58,16 @@ async fn save(file: &Path, passphrase_file: Option<&Path>, state_only: bool, whi
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Prints the command for the day when no member is left to give advice.
+fn say_how_to_restore(file: &Path, passphrase_file: Option<&Path>, key_file: Option<&Path>) {
+    let key = match (passphrase_file, key_file) {
+        (Some(path), _) => format!(" --passphrase-file {}", shell_word(path)),
+        (None, Some(path)) => format!(" --key-file {}", shell_word(path)),
+        (None, None) => String::new(),
+    };
+    say(&format!("If all members are lost: coracle snapshot restore {} --data-dir DIR{key}", shell_word(file)));
 }
 
 fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
@@ -97,7 +109,7 @@ fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
     say(&format!("{} holds the cluster as it was at {saved_at}, revision {revision}.", data_dir.display()));
     say_files(&summary);
     say("Do not restart the old members: they would form a second cluster with the same keys.");
-    say(&format!("Start it: coracle up --data-dir {}", coracle::program::shell_word(data_dir)));
+    say(&format!("Start it: coracle up --data-dir {}", shell_word(data_dir)));
     check_is_complete(&summary, "the cluster is restored, but it lacks")
 }
 

@@ -1,8 +1,10 @@
 //! `coracle status`: the cluster on one screen. `coracle version` is here, too.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use coracle::program::shell_word;
 use coracle::why::{Machine, Members, Overview, Role, Tally, relative};
 use indicatif::HumanBytes;
 
@@ -53,10 +55,35 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         part("Certificates", [ends.collect::<Vec<_>>().join(", ")]);
     }
     part("Not read", unread);
+    if let Some(members) = members.filter(|members| !members.has_majority()) {
+        say_how_to_regain_a_majority(&members, machine.as_ref());
+    }
     if let Some(first) = [&pods, &nodes].into_iter().flatten().find_map(|tally| tally.unwell.first()) {
         say(&format!("\nMore: coracle why {}{}", first.subject, scope(first.namespace.as_deref())));
     }
     Ok(())
+}
+
+/// Prints the way that loses nothing, and then the recovery.
+fn say_how_to_regain_a_majority(members: &Members, machine: Option<&Machine>) {
+    // A second recovery would make a third cluster, and the warning about the first one has the advice.
+    if members.items.iter().any(|member| member.is_separate) {
+        return;
+    }
+    say("\nTo regain a majority, start the missing voters, or repair the network to them. That loses nothing.");
+    let directory = match machine.map(|machine| &machine.data_dir) {
+        Some(Some(directory)) => shell_word(Path::new(directory)),
+        // A cluster in memory has no log to recover.
+        Some(None) => return,
+        // The caller may not read the facts of the machine.
+        None => "DIR".to_owned(),
+    };
+    let own = members.items.iter().find(|member| member.id == members.own).map_or("a survivor", |own| &own.name);
+    say(&format!(
+        "Only if they are lost for good, make a new cluster of {own}. It may lack the last writes. Run there:"
+    ));
+    say(&format!("    coracle down --data-dir {directory}"));
+    say(&format!("    coracle recover --force-new-cluster --data-dir {directory}"));
 }
 
 /// Lines with a title in front of the first.
@@ -122,7 +149,7 @@ fn disk(machine: &Machine) -> String {
 fn store(machine: &Machine) -> Option<String> {
     let quota = machine.store_quota_bytes?;
     let line = format!("{} of {} used", HumanBytes(machine.store_bytes), HumanBytes(quota));
-    let remedy = "full; delete objects, or raise `coracle settings --store-quota`";
+    let remedy = "full; raise `coracle settings --store-quota`, or delete objects";
     Some(if machine.store_bytes < quota { line } else { paint(Tone::Bad, &format!("{line}: {remedy}")) })
 }
 

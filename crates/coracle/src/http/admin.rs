@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use coracle_api::resources::PODS;
 use coracle_api::{Reason, Request, Status, UserInfo};
 use coracle_apiserver::rbac::check_path;
 use coracle_engine::worker::secrets_of;
@@ -20,8 +19,8 @@ use super::request_body::RequestBody;
 use super::{body, method, passed_headers, query, upload};
 use crate::http::HttpServer;
 use crate::join::{self, CA_PATH, JOIN_PATH};
-use crate::keyring::changes;
-use crate::keyring::{self, Credential};
+use crate::keyring::{Credential, changes};
+use crate::removal;
 use crate::settings;
 use crate::supervisor::Order;
 use crate::transfer::{IMAGE_CONTENTS, IMAGE_OFFER, VOLUME_FILES};
@@ -300,10 +299,11 @@ async fn change_member(server: &HttpServer, parts: &Parts, wants: Wants) -> Resu
             return Err(Status::bad_request("the last member of a cluster cannot be removed; workers do not count"));
         }
         let gone = || Status::bad_request(format!("member {} was removed already", record.id.0));
-        let mut transaction = MemberRecord { wants, ..record.clone() }.update(&view).ok_or_else(gone)?;
-        if wants == Wants::Removed {
-            keyring::revoke_member(&view, record.id, &mut transaction);
-        }
+        let transaction = match wants {
+            Wants::Removed => removal::transaction(&view, &record),
+            _ => MemberRecord { wants, ..record.clone() }.update(&view),
+        };
+        let transaction = transaction.ok_or_else(gone)?;
         if server.replica.propose(transaction).await?.is_ok() {
             tracing::info!(member = record.id.0, ?wants, "a member's role is changed");
             return Ok(record);
@@ -365,30 +365,27 @@ fn check_can_vote(member: &MemberRecord) -> Result<(), Status> {
     member.wants.is_full().then_some(()).ok_or_else(|| Status::bad_request(message))
 }
 
-/// Removes a member and deletes its node, so that its pods are replaced.
+/// Removes a member, and waits for the deletion of its node and its pods.
 async fn remove_member(server: &HttpServer, parts: &Parts) -> Result<Value, Status> {
     let own = parts.extensions.get().and_then(|credential| server.api.keyring.trust().member_of(credential));
+    // Only this view is sure to have the member's pods.
+    let before = server.replica.view();
     let member = change_member(server, parts, Wants::Removed).await?;
-    let delete = |path| Request::new(coracle_api::Method::Delete, path, UserInfo::admin("system:coracle:members"));
-    let (mut deletions, mut secrets) = (vec![delete(format!("/api/v1/nodes/{}", member.name))], Vec::new());
+    let mut secrets = Vec::new();
     if member.wants == Wants::Worker {
-        let view = server.replica.view();
-        secrets.extend(secrets_of(&view, &member.name).iter().map(|key| format!("{}/{}", key.namespace, key.name)));
-        // The tokens on the worker's disk end with their pods, and the garbage collector would wait first.
-        deletions.extend(view.indexed(&PODS, "spec.nodeName", &member.name).map(|pod| {
-            delete(format!("/api/v1/namespaces/{}/pods/{}", pod.key().namespace, pod.key().name))
-                .json(json!({"gracePeriodSeconds": 0, "preconditions": {"uid": pod.metadata().uid}}))
-        }));
+        secrets.extend(secrets_of(&before, &member.name).iter().map(|key| format!("{}/{}", key.namespace, key.name)));
     }
-    let mut failure = None;
-    for deletion in deletions {
-        let failed = server.api.respond(deletion).await.failure();
-        failure = failure.or(failed.filter(|status| !matches!(status.code, 404 | 409)));
-    }
+    drop(before);
+    let is_node_deleted = removal::until_node_is_deleted(&server.replica, &member.name).await;
     let tokens = join::sweep(&server.api).await;
     let has_keys = server.api.peers.network().is_some() && member.wants.is_full();
-    let answer = json!({ "hasKeys": has_keys, "revokesClient": own == Some(member.id), "secrets": secrets, "revokedTokens": tokens });
-    failure.map_or(Ok(answer), Err)
+    Ok(json!({
+        "hasKeys": has_keys,
+        "isNodeDeleted": is_node_deleted,
+        "revokedTokens": tokens,
+        "revokesClient": own == Some(member.id),
+        "secrets": secrets,
+    }))
 }
 
 fn named_member(view: &View, parts: &Parts) -> Result<MemberRecord, Status> {

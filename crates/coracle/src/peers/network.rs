@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::credentials::{self, BULK, CONTROL, Credentials, PATH};
 use super::frame;
+use super::incarnations::Incarnations;
 use super::paths::{Path, Paths, Transport};
 use super::roster::{Roster, Verdict};
 use crate::http::HttpServer;
@@ -55,6 +56,8 @@ const ASK_AFTER: Duration = Duration::from_secs(4);
 const ASK_EVERY: Duration = Duration::from_secs(2);
 /// How long is waited before a member is tried again.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// The wait after a refusal by a separate cluster, which logs each attempt.
+const SEPARATE_RETRY: Duration = Duration::from_mins(1);
 /// How often a member tries the direct path while it uses another.
 const DIRECT_EVERY: Duration = Duration::from_secs(5);
 /// The bytes that the receiver of a control connection sends back: a keepalive, and a request for a callback.
@@ -87,6 +90,9 @@ struct Welcome {
     /// The reason for a refusal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<Refused>,
+    /// The incarnation of the answering member. `None`: it has no state yet, or runs an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    incarnation: Option<String>,
 }
 
 /// Why a peer refuses a member.
@@ -105,6 +111,7 @@ pub(crate) struct Network {
     pub(crate) me: MemberId,
     pub(crate) credentials: Credentials,
     pub(crate) roster: Arc<Roster>,
+    pub(crate) incarnations: Incarnations,
     pub(crate) traffic: PeerTraffic,
     /// The port that this member listens at.
     port: u16,
@@ -170,6 +177,7 @@ impl Network {
             me,
             credentials,
             roster: Arc::default(),
+            incarnations: Incarnations::default(),
             traffic: PeerTraffic::default(),
             idle: super::idle::IdleConnections::default(),
             port,
@@ -266,6 +274,11 @@ impl Network {
         self.links.lock().expect(UNBROKEN).get(&member).is_some_and(|link| link.state.up.load(Ordering::Acquire))
     }
 
+    /// Whether a full member was of another incarnation at its last greeting. A worker's claim does not count.
+    pub(crate) fn is_separate(&self, member: MemberId) -> bool {
+        self.roster.is_full(member) && self.incarnations.differs(member)
+    }
+
     /// The connected members.
     pub(super) fn reached(&self) -> Vec<MemberId> {
         self.linked(true)
@@ -357,6 +370,7 @@ impl Network {
         state: Arc<LinkState>,
     ) {
         let mut wait = RETRY.0;
+        let mut was_separate = false;
         while !self.shutdown.is_cancelled() && !self.roster.is_removed(to) {
             match self.greet(to).await {
                 Ok(mut stream) => {
@@ -381,6 +395,17 @@ impl Network {
                     if self.paths.to(to) == Path::Direct && self.is_gone(to).await {
                         self.tell(Input::Gone(to)).await;
                     }
+                }
+                // A recovered member counts all others as removed, although they may be a healthy majority.
+                Err(Failure::Refused(_)) if self.is_separate(to) => {
+                    if !std::mem::replace(&mut was_separate, true) {
+                        let name = self.roster.name(to);
+                        tracing::warn!(
+                            "{name} has become a separate cluster by `coracle recover`, and refuses this member"
+                        );
+                    }
+                    *state.failure.lock().expect(UNBROKEN) = None;
+                    wait = SEPARATE_RETRY;
                 }
                 // A worker or a stolen machine could otherwise stop every member.
                 Err(Failure::Refused(Refused::Removed)) if self.roster.is_full(to) => {
@@ -410,6 +435,7 @@ impl Network {
         }
         self.links.lock().expect(UNBROKEN).remove(&to);
         self.paths.set(to, Path::Direct);
+        self.incarnations.set_peer(to, None);
     }
 
     /// A direct control connection to replace one on another path. It never returns while the path is direct.
@@ -420,7 +446,7 @@ impl Network {
         loop {
             tokio::time::sleep(DIRECT_EVERY).await;
             if let Ok(stream) = self.connect_directly(to, CONTROL).await
-                && let Ok(stream) = self.greet_over(stream).await
+                && let Ok(stream) = self.greet_over(to, stream).await
             {
                 self.paths.set(to, Path::Direct);
                 return stream;
@@ -450,15 +476,16 @@ impl Network {
 
     /// A control connection, after the greeting.
     async fn greet(&self, to: MemberId) -> Result<Stream, Failure> {
-        self.greet_over(self.connect(to, CONTROL).await?).await
+        self.greet_over(to, self.connect(to, CONTROL).await?).await
     }
 
-    async fn greet_over(&self, mut stream: Stream) -> Result<Stream, Failure> {
+    async fn greet_over(&self, to: MemberId, mut stream: Stream) -> Result<Stream, Failure> {
         let greeting = async {
             frame::greet(&mut stream, &Hello { protocol: PROTOCOL, port: self.port }).await?;
             frame::greeting::<Welcome>(&mut stream).await
         };
         let welcome = timeout(GREETING_WAIT, greeting).await.map_err(|_| late())??;
+        self.incarnations.set_peer(to, welcome.incarnation);
         match welcome.refused {
             None => Ok(stream),
             Some(refused) => Err(Failure::Refused(refused)),
@@ -518,7 +545,7 @@ impl Network {
             Verdict::Removed => Some(Refused::Removed),
             Verdict::Unknown => Some(Refused::Unknown),
         };
-        let welcome = Welcome { protocol: PROTOCOL.min(hello.protocol), refused };
+        let welcome = Welcome { protocol: PROTOCOL.min(hello.protocol), refused, incarnation: self.incarnations.own() };
         if timeout(GREETING_WAIT, frame::greet(&mut stream, &welcome)).await.is_err() {
             return;
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_engine::member_controller::MisplacedPods;
+use coracle_engine::member_controller::{MisplacedPods, RemovedNodes};
 use coracle_node::Input;
 use futures_util::stream;
 use tokio::sync::mpsc;
@@ -56,11 +56,20 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
     }
 }
 
+/// Starts the controller that deletes the Nodes of removed members. The list of members must have this member's name by now.
+pub(crate) fn start_removals(process: &Process, member: &mut Member) {
+    if !member.api.replica.is_worker {
+        let controller = RemovedNodes::new(member.id, process.name_of(member.id));
+        let deleting = crate::removal::delete_nodes(controller, member.reconciler(), Arc::clone(&member.api.replica));
+        member.spawn("the deletion of removed members' nodes", deleting);
+    }
+}
+
 /// Starts a loop without nodes, and returns its queue.
 pub(crate) fn start_loop(process: &Process, member: &mut Member) -> mpsc::UnboundedSender<News> {
     let records = (Arc::clone(&process.logs), Arc::clone(&process.images), Arc::clone(&member.server.metrics));
     let (api, address) = (Arc::clone(&member.api), member.node_address.subscribe());
-    let (nodes, sender) = NodeLoop::new(api, records, address, process.settings.scripts.clone());
+    let (nodes, sender) = NodeLoop::new(member.id, api, records, address, process.settings.scripts.clone());
     member.spawn_nodes(nodes);
     member.nodes = Some(sender.clone());
     sender

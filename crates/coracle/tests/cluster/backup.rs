@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(35);
 const NOTES: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {name: notes, annotations: {volume.kubernetes.io/selected-node: NODE}}
+metadata: {name: notes, annotations: {volume.kubernetes.io/selected-node: 'NODE'}}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
 ---
 apiVersion: apps/v1

@@ -191,8 +191,8 @@ fn a_recorded_folder_that_is_missing_is_reported_and_not_made_anew() {
     let metadata = json!({"finalizers": [FOLDER], "annotations": {FOLDER: "/old/volumes/v"}});
     let (mut driver, key) = folders(json!({"metadata": metadata}));
     driver.call(Input::Wake);
-    let message =
-        "the folder of volume v on node \"a\": it is missing: move it to /data/volumes/v, or delete the claim";
+    let message = "the folder of volume v on node \"a\": it is missing: move it to /data/volumes/v, \
+         or restore the claim with `coracle volume restore`; to start empty, delete the claim";
     assert_eq!(driver.write(found(&key, None))["status"]["message"], message);
 }
 
@@ -244,4 +244,37 @@ fn a_sweep_waits_for_a_read_barrier_and_pauses_after_its_failure() {
     driver.put(&ObjectKey::new(NAMESPACES, "", "shop"), json!({}), &[]);
     assert!(driver.step(Input::Answered(key, Err("no leader".into()))).is_empty());
     assert_eq!(driver.manager.next_wakeup(), Some(driver.now.mono + Duration::from_secs(1)));
+}
+
+/// The controller of the member `desk`, in a cluster that has the Node and a pod of this name, and the node's mark.
+fn removed_nodes(node: &str) -> (Driver<RemovedNodes>, ObjectKey) {
+    let mut driver = Driver::new(RemovedNodes::new(coracle_raft::MemberId(1), "desk".into()));
+    driver.put(&ObjectKey::new(NODES, "", node), json!({}), &[]);
+    driver.put(&ObjectKey::new(coracle_api::resources::PODS, "shop", "db-0"), json!({}), &[("spec.nodeName", node)]);
+    let Write::Put { key, .. } = crate::removed_node::mark(node) else { panic!("a mark is an object") };
+    driver.put(&key, json!({}), &[]);
+    (driver, key)
+}
+
+#[test]
+fn a_removed_node_keeps_its_mark_until_no_deletion_is_refused() {
+    let (mut driver, mark) = removed_nodes("laptop");
+    let answer = |code| Input::Responded(mark.clone(), Response::json(code, "{}"));
+    let path = |mut outputs: Vec<Output<Transaction>>| match outputs.pop().map(|output| output.job) {
+        Some(Job::Request(request)) => request.path,
+        other => panic!("no request: {other:?}"),
+    };
+    assert_eq!(path(driver.step(Input::Wake)), "/api/v1/nodes/laptop");
+    assert_eq!(path(driver.step(answer(500))), "/api/v1/namespaces/shop/pods/db-0", "a refusal holds nothing back");
+    assert!(driver.step(answer(200)).is_empty());
+    driver.sleep();
+    assert_eq!(path(driver.step(Input::Wake)), "/api/v1/nodes/laptop");
+    assert_eq!(driver.write(answer(200))["gracePeriodSeconds"], 0);
+    assert!(matches!(&driver.call(answer(404)).writes[..], [Write::Delete { key }] if *key == mark));
+}
+
+#[test]
+fn a_member_with_the_name_of_a_removed_one_keeps_the_node_and_its_pods() {
+    let (mut driver, mark) = removed_nodes("desk");
+    assert!(matches!(&driver.call(Input::Wake).writes[..], [Write::Delete { key }] if *key == mark));
 }

@@ -123,7 +123,10 @@ impl Volume {
         let is_current = existing.is_some() && existing == recorded;
         let (folder, make) = match (existing, recorded) {
             (_, None) => (own, true),
-            (None, Some(_)) => return self.fail(&format!("it is missing: move it to {path}, or delete the claim")),
+            (None, Some(_)) => {
+                let remedy = "or restore the claim with `coracle volume restore`; to start empty, delete the claim";
+                return self.fail(&format!("it is missing: move it to {path}, {remedy}"));
+            }
             (Some(existing), Some(_)) => (existing, false),
         };
         let claim = self.object.attribute(attribute::CLAIM).to_owned();

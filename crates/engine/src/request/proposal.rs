@@ -85,7 +85,7 @@ pub(super) fn result(
         }
         Ok(ProposalOutcome::DiskFull) => {
             let message = "the disk of this member is full, so it keeps its log's reserve for deletions; \
-                           delete the pods, claims or files that fill the disk";
+                           enlarge the disk or move files off it; deleting pods or claims also frees space, and destroys their files";
             Status::failure(507, None, message)
         }
         Ok(ProposalOutcome::Unknown) => Interrupted::TimedOut.write_status(),

@@ -26,7 +26,7 @@ use serde_json::Value;
 
 use super::Item;
 use crate::node_feed::{references, with_volumes};
-use crate::{MEMBERS, MemberRecord, Wants};
+use crate::{MEMBERS, MemberRecord, Wants, cluster_record};
 
 pub(super) const NODE_NAME: &str = "spec.nodeName";
 /// The attribute of a ServiceAccount on a worker that lists its permitted interfaces, because a worker sees no roles.
@@ -49,6 +49,8 @@ const METADATA: Fields = Only(&[
     ("uid", All),
 ]);
 const NAMED: Fields = Only(&[("metadata", METADATA)]);
+/// The only field of the cluster's record that a worker needs.
+const INCARNATION: Fields = Only(&[("metadata", METADATA), ("spec", Only(&[("incarnation", All)]))]);
 const PORTS: Fields = Only(&[("ports", All)]);
 /// The fields of another node's pod that routes and policies read.
 const PEER: Fields = Only(&[
@@ -129,6 +131,7 @@ impl Feed {
         for resource in &SHARED {
             add(&mut view.list(resource, None), All);
         }
+        add(&mut view.object(&cluster_record::key()).into_iter(), INCARNATION);
         add(&mut view.list(&NAMESPACES, None), NAMED);
         add(&mut view.list(&DEPLOYMENTS, None).filter(|object| Scaled::of(object).is_some()), WORKLOAD);
         // No connection leads to a fake node, so only the nodes of members count.
