@@ -10,6 +10,7 @@ use crate::tests;
 
 tests! {
     the_service_of_the_api_server_has_the_same_endpoint_in_both_kinds: [],
+    half_sent_requests_from_one_address_do_not_block_a_port_of_a_service: [],
     the_health_check_node_port_fails_without_a_local_pod: [],
     a_port_forward_over_channels_carries_one_port_and_names_the_failure_of_another: [],
     services_are_reached_by_load_balancers_dns_and_ingresses_as_policies_allow: [Kubectl, Program("curl")],
@@ -104,6 +105,26 @@ fn services_are_reached_by_load_balancers_dns_and_ingresses_as_policies_allow() 
     the_dns_answers_for_the_cluster(&cluster);
     ingresses_lead_by_host_and_path(&cluster);
     policies_close_what_they_do_not_open(&cluster);
+}
+
+fn half_sent_requests_from_one_address_do_not_block_a_port_of_a_service() {
+    let cluster = Embedded::up();
+    cluster.apply(&application(BALANCED, ASKING));
+    let address = format!("{}:{BALANCED}", cluster.ip());
+    eventually("the load balancer answers", || http_get(&address, "/"));
+    let send = |request: &str| {
+        let mut stream = TcpStream::connect(&address).expect("it listens");
+        stream.write_all(request.as_bytes()).expect("it is sent");
+        stream
+    };
+    let _stalled: Vec<TcpStream> = (0..1_100).map(|_| send("GET / HTTP/1.1\r\nhost: w")).collect();
+
+    // This client has even the same address. The pod itself would wait 75 seconds for the others.
+    let mut client = send("GET / HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n");
+    client.set_read_timeout(Some(Duration::from_secs(40))).expect("a timeout can be set");
+    let mut page = String::new();
+    client.read_to_string(&mut page).expect("the port answers");
+    assert!(page.contains("Hello from express-api v1"), "{page}");
 }
 
 fn load_balancers_have_the_nodes_addresses(cluster: &Embedded) {

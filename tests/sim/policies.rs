@@ -87,3 +87,34 @@ fn a_pod_whose_binding_is_refused_says_so_and_is_bound_later() {
     c.delete("validatingadmissionpolicy/keep", Propagation::Background);
     c.run_until(|c| c.get("pod/keep").unwrap()["status"]["phase"] == "Running");
 }
+
+#[test]
+fn a_policy_that_denies_a_node_its_status_causes_an_event_and_no_loop_of_writes() {
+    let mut c = TestCluster::members(1).nodes(1).seed(1).build();
+    c.apply("deployment/web replicas=2 image=v1");
+    c.run_until_converged();
+    let rule =
+        json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["UPDATE"], "resources": ["nodes/status"]});
+    let expression = "!request.userInfo.username.startsWith('system:node:')";
+    let validation = json!({"expression": expression, "message": "it is protected"});
+    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [validation]});
+    let binding = json!({"policyName": "keep", "validationActions": ["Deny"]});
+    for (kind, spec) in [("ValidatingAdmissionPolicy", policy), ("ValidatingAdmissionPolicyBinding", binding)] {
+        let version = "admissionregistration.k8s.io/v1";
+        c.apply(&json!({"apiVersion": version, "kind": kind, "metadata": {"name": "keep"}, "spec": spec}).to_string());
+    }
+    c.cut_node("node-1");
+    c.run_until(|c| crate::ready_pods(c) == 0);
+    c.heal_node("node-1");
+
+    let before = c.view().revision().0;
+    for _ in 0..60 {
+        c.run_for(secs(1));
+        let writes = c.view().revision().0 - before;
+        assert!(writes < 30, "{writes} writes");
+    }
+    assert!(quotes(&c.list("events"), "FailedNodeUpdate"));
+
+    c.delete("validatingadmissionpolicy/keep", Propagation::Background);
+    c.run_until(|c| crate::ready_pods(c) == 2);
+}

@@ -44,3 +44,7 @@ pub async fn connections<Serving>(
         }
     }
 }
+
+// Only Linux has more than one loopback address.
+#[cfg(all(test, target_os = "linux"))]
+mod tests;

@@ -35,6 +35,25 @@ fn addresses_outside_are_told_rather_than_those_inside() {
     assert_eq!(ingress(&mut world, "service/web"), ["198.51.100.1"]);
 }
 
+const WORKER: &str = r#"node/w Ready=True metadata.labels={"node-role.kubernetes.io/worker":""} status.addresses=[{"type":"ExternalIP","address":"198.51.100.1"},{"type":"ExternalIP","address":"nonsense"}]"#;
+
+#[test]
+fn the_addresses_of_a_worker_count_only_while_no_full_member_is_ready() {
+    let mut world = World::new(&format!("{NODES_OF_TWO}\n{WORKER}\nservice/web spec.type=LoadBalancer"));
+    assert_eq!(ingress(&mut world, "service/web"), ["192.0.2.1", "192.0.2.2"]);
+    world.apply_line("node/n1 Ready=False");
+    world.apply_line("node/n2 Ready=False");
+    assert_eq!(ingress(&mut world, "service/web"), ["198.51.100.1"]);
+}
+
+#[test]
+fn a_worker_with_a_local_endpoint_adds_its_address_and_displaces_none() {
+    let slice = r#"slice/web-1 label=kubernetes.io/service-name:web endpoints=[{"nodeName":"n2","conditions":{"ready":true}},{"nodeName":"w","conditions":{"ready":true}}]"#;
+    let service = "service/web spec.type=LoadBalancer spec.externalTrafficPolicy=Local";
+    let mut world = World::new(&format!("{NODES_OF_TWO}\n{WORKER}\n{service}\n{slice}"));
+    assert_eq!(ingress(&mut world, "service/web"), ["192.0.2.2", "198.51.100.1"]);
+}
+
 #[test]
 fn a_service_that_stays_local_is_told_of_the_nodes_that_have_it() {
     let slice = r#"slice/web-1 label=kubernetes.io/service-name:web endpoints=[{"nodeName":"n2","conditions":{"ready":true}},{"nodeName":"n1","conditions":{"ready":false}}]"#;

@@ -118,6 +118,13 @@ fn a_worker_cannot_make_its_node_look_like_another() {
 }
 
 #[test]
+fn a_worker_cannot_register_with_a_part_of_another_nodes_pod_range() {
+    let node = json!({"metadata": {"name": "w", "labels": {WORKER_ROLE: ""}}, "spec": {"podCIDR": "10.42.7.0/24"}});
+    let changes = [("spec podCIDR", json!("10.42.0.128/25")), ("spec podCIDR", json!("10.42.0.5/24"))];
+    State::new().permits_only(Method::Post, "/api/v1/nodes", &node, &changes);
+}
+
+#[test]
 fn a_worker_writes_only_the_status_of_its_pods_and_gets_only_their_tokens() {
     let (mut state, path) = (State::new(), |rest| format!("/api/v1/namespaces/n/{rest}"));
     let changes = [("metadata annotations coracle.dev/key-value-server", json!("desk")), ("metadata uid", Value::Null)];

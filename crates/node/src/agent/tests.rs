@@ -12,6 +12,7 @@ mod order_and_probes;
 mod pressure;
 mod readiness;
 mod refusals;
+mod refused_writes;
 mod resizing;
 mod restart_all;
 mod runtimes;

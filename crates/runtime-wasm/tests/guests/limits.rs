@@ -6,7 +6,7 @@ use std::time::Instant;
 use coracle_runtime::RuntimeCommand;
 use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 
-use crate::support::{World, filler};
+use crate::support::{POD, World, filler, spec};
 
 /// Grows by 16 pages (1 MiB) until it has grown `steps` times.
 fn grows(steps: u32) -> String {
@@ -110,6 +110,44 @@ fn on_a_full_node_the_guest_furthest_above_its_request_is_oom_killed_and_the_gro
     let exit = world.exit(&hog);
     assert_eq!((exit.code, exit.reason.as_deref()), (137, Some("OOMKilled")));
     assert_eq!(exit.message.unwrap(), "the node's 67108864 bytes of memory for Wasm guests are used up");
+}
+
+const MIB: u64 = 1 << 20;
+
+/// A runtime with a large image `guest`, on a machine with this much memory and available memory.
+fn on_a_machine(capacity: u64, available: u64) -> (World, Arc<NodeMemory>) {
+    let memory = Arc::new(NodeMemory::new(capacity));
+    memory.follow_machine(capacity, available, MIB);
+    let mut options = WasmOptions::default();
+    options.memory = Arc::clone(&memory);
+    let world = World::with(options);
+    let large = format!(r#"(module (func (export "_start") return {}))"#, filler());
+    world.runtime.import("guest", large.as_bytes()).unwrap();
+    (world, memory)
+}
+
+#[test]
+fn an_image_whose_compilation_can_never_fit_the_machine_is_refused_with_both_sizes() {
+    let (world, _) = on_a_machine(8 * MIB, 7 * MIB);
+    let refusal = format!("{:?}", world.create(spec("guest")).unwrap_err());
+    assert!(refusal.contains("MiB of memory, and this node can give it at most 6 MiB"), "{refusal}");
+}
+
+#[test]
+fn a_compilation_waits_for_memory_and_says_so() {
+    let (world, memory) = on_a_machine(1_024 * MIB, 65 * MIB);
+    world.send(RuntimeCommand::CreateContainer(Box::new(spec("guest"))));
+    let message = world.host.wait("Compiling", |event| match event {
+        RuntimeEvent::Compiling { message, .. } => Some(message.clone()),
+        _ => None,
+    });
+    assert!(message.starts_with("Waiting for memory to compile image \"guest\""), "{message}");
+    memory.follow_machine(1_024 * MIB, 900 * MIB, MIB);
+    let created = world.host.wait("ContainerCreated", |event| match event {
+        RuntimeEvent::ContainerCreated { result, .. } => Some(result.is_ok()),
+        _ => None,
+    });
+    assert!(created);
 }
 
 #[test]

@@ -316,3 +316,16 @@ fn a_service_ends_with_its_runtime() {
     serving(&world);
     world.end();
 }
+
+#[test]
+fn one_client_address_cannot_take_all_connections_of_a_service() {
+    let world = World::new();
+    serving(&world);
+    let open = |host: u8| {
+        let from = Some(([192, 0, 2, host], 0).into());
+        let spec = coracle_runtime::StreamSpec::Port { pod: crate::support::POD.into(), port: 3000, from };
+        crate::support::block_on(world.runtime.open(spec))
+    };
+    let stalled: Vec<_> = (0..1_100).filter_map(|_| open(1).ok()).collect();
+    assert!(open(2).is_ok() && world.open(3000).is_ok(), "{} connections fill the service", stalled.len());
+}

@@ -174,6 +174,62 @@ fn an_image_that_is_a_function_somewhere_runs_only_on_nodes_with_that_function()
     assert_eq!(c.schedule(), ["q -> a"]);
 }
 
+const WEB: &str = "docker.io/library/web:latest";
+
+/// The changes that give a node a role, one annotation, and a runtime for WebAssembly only.
+fn reporting(role: &str, annotation: &str, value: &str) -> Value {
+    json!({
+        "metadata": {
+            "labels": {format!("node-role.kubernetes.io/{role}"): "", "kubernetes.io/arch": "amd64"},
+            "annotations": {annotation: value},
+        },
+        "status": {"runtimeHandlers": [{"name": "wasm"}]},
+    })
+}
+
+/// Whether a pod of the image `web` gets the node that it selects, in a cluster of the nodes `other` and `reporter`.
+fn is_placed_on(node: &str, reporter: Value) -> bool {
+    let mut c = Cluster::new();
+    c.node("other", reporting("control-plane", "example.com/note", ""));
+    c.node("reporter", reporter);
+    let selector = json!({"kubernetes.io/hostname": node});
+    c.pod("p", json!({"nodeSelector": selector, "containers": [{"name": "c", "image": "web"}]}));
+    c.schedule() == [format!("p -> {node}")]
+}
+
+#[test]
+fn what_a_worker_reports_about_an_image_counts_only_for_that_worker() {
+    let obstacles = [
+        ("coracle.dev/image-imports", json!({WEB: ["acme:shop/stock"]})),
+        ("coracle.dev/container-images", json!({WEB: "container"})),
+        ("coracle.dev/container-images", json!({WEB: "otherArchitecture"})),
+    ];
+    for (annotation, value) in obstacles {
+        let report = |role| reporting(role, annotation, &value.to_string());
+        assert!(is_placed_on("other", report("worker")), "{value}");
+        assert!(!is_placed_on("reporter", report("worker")), "{value}");
+        assert!(!is_placed_on("other", report("control-plane")), "{value}");
+    }
+}
+
+#[test]
+fn a_function_of_a_worker_keeps_no_pod_from_other_nodes() {
+    let report = |role| reporting(role, "coracle.dev/functions", WEB);
+    assert!(is_placed_on("other", report("worker")));
+    assert!(is_placed_on("reporter", report("worker")));
+    assert!(!is_placed_on("other", report("control-plane")));
+}
+
+#[test]
+fn other_functions_of_a_worker_do_not_stand_in_for_the_one_that_it_lacks() {
+    let mut c = Cluster::new();
+    c.node("member", reporting("control-plane", "coracle.dev/functions", WEB));
+    c.node("worker", reporting("worker", "coracle.dev/functions", "docker.io/library/other:latest"));
+    let selector = json!({"kubernetes.io/hostname": "worker"});
+    c.pod("p", json!({"nodeSelector": selector, "containers": [{"name": "c", "image": "web"}]}));
+    assert!(c.schedule()[0].contains("1 node(s) didn't have the function"));
+}
+
 #[test]
 fn a_shrinking_pod_holds_its_room_until_its_node_reports_the_new_size() {
     let mut c = Cluster::new();

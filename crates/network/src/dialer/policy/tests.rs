@@ -237,3 +237,22 @@ fn a_policy_that_cannot_be_decoded_isolates_its_namespace() {
     let unreadable = json!({"podSelector": {}, "ingress": [{"ports": [{"port": 1, "endPort": 70_000}]}]});
     check_all(&[unreadable], &["!other-web > shop-db:80", "!shop-db > 192.0.2.1:80", "other-web > 192.0.2.1:80"]);
 }
+
+#[test]
+fn an_address_that_a_worker_reports_is_exempt_from_policies_only_on_that_worker() {
+    let node = |name: &str, role: &str, address: &str| {
+        json!({
+            "kind": "Node",
+            "metadata": {"name": name, "labels": {format!("node-role.kubernetes.io/{role}"): ""}},
+            "status": {"addresses": [{"type": "InternalIP", "address": address}]},
+        })
+    };
+    let view = view_of(&[
+        node("here", "worker", "192.0.2.1"),
+        node("member", "control-plane", "192.0.2.2"),
+        node("worker", "worker", "198.51.100.1"),
+    ]);
+    let plane = crate::testing::plane(view.clone(), crate::dialer::tests::World::default(), None);
+    let is_exempt = |address: &str| matches!(crate::dialer::end_at(&plane, &view, address.parse().unwrap()), End::Node);
+    assert_eq!(["192.0.2.1", "192.0.2.2", "198.51.100.1"].map(is_exempt), [true, true, false]);
+}

@@ -79,6 +79,8 @@ pub(super) struct Harness {
     /// Whether the runtime has ids of its own for containers.
     has_own_ids: bool,
     connected: bool,
+    /// The status code for patches of the Node's status, which are then not stored.
+    pub(super) node_status_answer: Option<u16>,
     /// The events that the watch has not delivered yet; `None`: it delivers each at once.
     delayed: Option<VecDeque<Input>>,
     /// How many tokens were given, and why no more are.
@@ -165,6 +167,7 @@ impl Harness {
             sandboxes_wait: false,
             has_own_ids: false,
             connected: true,
+            node_status_answer: None,
             delayed: None,
             tokens: 0,
             token_refusal: None,

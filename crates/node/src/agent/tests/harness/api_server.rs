@@ -52,6 +52,10 @@ impl Harness {
             self.pod_writes += 1;
         }
         let known = self.objects.get(&key).cloned();
+        let is_node_status = key.resource == NODES && request.path.ends_with("/status");
+        if let Some(code) = self.node_status_answer.filter(|_| is_node_status) {
+            return Response::json(code, serde_json::to_vec(&known).unwrap());
+        }
         match (request.method, known) {
             (Method::Post, None) => self.store(key.clone(), body.clone()),
             (Method::Post, Some(_)) => return Response::text(409, Bytes::new()),
