@@ -1,9 +1,11 @@
 //! Services of type LoadBalancer: the nodes are the load balancer. Every node opens their ports. A Service's addresses are those of
-//! all Ready nodes, or with the policy Local of the nodes with an endpoint.
+//! all Ready nodes, or with the policy Local of the nodes with an endpoint. A worker may report any address. So it is listed only for an
+//! endpoint of its own under that policy, or while no other node is Ready.
 //!
 //! The older of two Services gets a contested port, and the other gets no address. The data plane reports that in an Event.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use coracle_api::resources::{ENDPOINT_SLICES, NODES, SERVICES};
 use coracle_api::typed::{EndpointSlice, Node, SERVICE_NAME_LABEL, Service};
@@ -16,6 +18,8 @@ use crate::{Action, Context, Controller, Failure, Outcome, Watch};
 
 /// A node with this label is behind no load balancer.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// A node with this label is a worker's.
+const WORKER: &str = "node-role.kubernetes.io/worker";
 /// A node with this annotation has no machine, and opens nothing.
 const FAKE: &str = "kwok.x-k8s.io/node";
 
@@ -138,18 +142,31 @@ fn ports(service: Service<'_>) -> BTreeSet<String> {
     service.spec().ports().map(|port| format!("{}/{}", port.port(), port.protocol_or_tcp())).collect()
 }
 
-/// The addresses of the nodes behind the load balancer: those outside where any node has one, else those inside.
+/// The addresses of the nodes behind the load balancer.
 fn addresses(view: &View, key: &ObjectKey, service: Service<'_>) -> BTreeSet<String> {
     let local = is_local(service).then(|| nodes_with_endpoints(view, key));
-    let nodes: Vec<Value> = view
+    let (workers, others): (Vec<&Object>, Vec<&Object>) = view
         .list(&NODES, None)
+        .map(|node| &**node)
         .filter(|node| local.as_ref().is_none_or(|local| local.contains(&*node.key().name)))
         .filter(|node| !node.metadata().labels.contains_key(EXCLUDED) && !node.is_terminating())
-        .map(|node| node.fields(REACH))
-        .filter(|node| Node(node).is_ready() && !is_fake(node))
-        .collect();
+        .partition(|node| node.metadata().labels.contains_key(WORKER));
+    let mut addresses = addresses_of(&others);
+    if local.is_some() || addresses.is_empty() {
+        // One at a time, so that no worker's external address hides the internal one of another.
+        addresses.extend(workers.into_iter().flat_map(|worker| addresses_of(&[worker])));
+    }
+    addresses
+}
+
+/// The IP addresses of those nodes that are Ready: the external ones if any node has one, and otherwise the internal ones.
+fn addresses_of(nodes: &[&Object]) -> BTreeSet<String> {
+    let nodes = nodes.iter().map(|node| node.fields(REACH));
+    let nodes: Vec<Value> = nodes.filter(|node| Node(node).is_ready() && !is_fake(node)).collect();
     let of_type = |wanted: &str| -> BTreeSet<String> {
-        nodes.iter().flat_map(|node| Node(node).addresses(wanted)).map(str::to_owned).collect()
+        let reported = nodes.iter().flat_map(|node| Node(node).addresses(wanted));
+        // With one invalid address, the API server would refuse the Service's whole status.
+        reported.filter(|address| address.parse::<IpAddr>().is_ok()).map(str::to_owned).collect()
     };
     let outside = of_type("ExternalIP");
     if outside.is_empty() { of_type("InternalIP") } else { outside }

@@ -500,7 +500,7 @@ pub(crate) fn end_at(plane: &DataPlane, view: &View, address: IpAddr) -> End {
         return End::Pod(pod);
     }
     // The host's own traffic into the cluster's ranges may have a source address in them.
-    if plane.is_in_cluster(address) || plane.addresses.is_node(view, address) {
+    if plane.is_in_cluster(address) || plane.addresses.is_trusted_node(view, address, &plane.node) {
         End::Node
     } else {
         End::Address(address)

@@ -7,7 +7,7 @@ use coracle_api::interfaces::{self, IMAGE_IMPORTS, ImageImports};
 use coracle_api::taint::Taint;
 use coracle_api::typed;
 use coracle_api::{Fields, Object, ObjectKey, Uid};
-use coracle_runtime::{FUNCTIONS_ANNOTATION, canonical_image_name};
+use coracle_runtime::{FUNCTIONS_ANNOTATION, WORKER_ROLE, canonical_image_name};
 use coracle_store::NameKey;
 
 use crate::affinity::Surroundings;
@@ -69,6 +69,21 @@ impl NodeSpec {
             pods_max: allocatable.get("pods").unwrap_or_default().units(),
         }
     }
+
+    /// Whether the node is a worker's. A worker may lie, so what it reports about an image counts only for its own node.
+    pub(crate) fn is_worker(&self) -> bool {
+        self.labels.contains_key(WORKER_ROLE)
+    }
+
+    /// The interfaces that this node knows a pod's images to import, by the labels of the nodes that offer them.
+    pub(crate) fn imports_of(&self, pod: &PodInfo) -> BTreeMap<String, String> {
+        if self.image_imports.is_empty() {
+            return BTreeMap::new();
+        }
+        let images = pod.images.iter().filter_map(|image| canonical_image_name(image).ok());
+        let names = images.filter_map(|image| self.image_imports.get(&image)).flatten();
+        names.filter_map(|name| Some((interfaces::label(name)?, name.clone()))).collect()
+    }
 }
 
 /// A node and its pods.
@@ -123,11 +138,11 @@ pub(crate) struct ClusterView {
     /// Pods that wait for victims to leave a node, which is kept for them.
     nominated: BTreeMap<ObjectKey, (Arc<str>, Arc<PodInfo>)>,
     namespaces: BTreeMap<String, Labels>,
-    /// The nodes with an image that imports an interface of a host program.
+    /// The nodes, other than workers, with an image that imports an interface of a host program.
     with_imports: BTreeSet<Arc<str>>,
     /// The nodes that publish their runtimes.
     with_runtimes: BTreeSet<Arc<str>>,
-    /// The images that are functions on some node.
+    /// The images that are functions on some node other than a worker.
     functions: BTreeSet<String>,
     /// The current surroundings of the latest templates, oldest first.
     followed: Vec<(Arc<PodInfo>, Arc<Surroundings>)>,
@@ -228,7 +243,9 @@ impl ClusterView {
             return false;
         }
         self.with_imports.remove(name);
-        self.with_imports.extend((!spec.image_imports.is_empty()).then(|| Arc::clone(name)));
+        if !spec.image_imports.is_empty() && !spec.is_worker() {
+            self.with_imports.insert(Arc::clone(name));
+        }
         self.with_runtimes.remove(name);
         self.with_runtimes.extend(spec.runtimes.is_some().then(|| Arc::clone(name)));
         let known = self.nodes.remove(name).or_else(|| self.absent.remove(name)).unwrap_or_default();
@@ -241,15 +258,10 @@ impl ClusterView {
         true
     }
 
-    /// The interfaces that any node knows a pod's images to import, by the labels of the nodes that offer them.
+    /// The interfaces that a pod's node must offer, as far as the nodes of full members know, by their labels.
     pub(crate) fn imports_of(&self, pod: &PodInfo) -> BTreeMap<String, String> {
-        let mut imports = BTreeMap::new();
-        for node in self.with_imports.iter().filter_map(|name| self.nodes.get(name)) {
-            let images = pod.images.iter().filter_map(|image| canonical_image_name(image).ok());
-            let names = images.filter_map(|image| node.spec.image_imports.get(&image)).flatten();
-            imports.extend(names.filter_map(|name| Some((interfaces::label(name)?, name.clone()))));
-        }
-        imports
+        let nodes = self.with_imports.iter().filter_map(|name| self.nodes.get(name));
+        nodes.flat_map(|node| node.spec.imports_of(pod)).collect()
     }
 
     /// The runtimes of the nodes that publish them.
@@ -268,13 +280,14 @@ impl ClusterView {
     }
 
     fn collect_functions(&mut self) {
-        self.functions = self.nodes.values().flat_map(|node| &node.spec.functions).cloned().collect();
+        let trusted = self.nodes.values().filter(|node| !node.spec.is_worker());
+        self.functions = trusted.flat_map(|node| &node.spec.functions).cloned().collect();
     }
 
-    /// Whether an image of the pod is a function on some node, but not on this one. This node would ask a registry for the name.
+    /// Whether an image of the pod is a function on a full member's node, but not on this one. This node would ask a registry for the name.
     pub(crate) fn lacks_function(&self, pod: &PodInfo, node: &Node) -> bool {
         let mut names = pod.images.iter().filter_map(|image| canonical_image_name(image).ok());
-        node.spec.functions.len() < self.functions.len()
+        !self.functions.is_empty()
             && names.any(|name| self.functions.contains(&name) && !node.spec.functions.contains(&name))
     }
 

@@ -27,7 +27,9 @@ pub(crate) fn refusal(cluster: &ClusterView, pod: &PodInfo, around: &Surrounding
     if pod.may_restart_all && !node.spec.restarts_all {
         return Some(Refusal::for_good(reasons::FEATURES));
     }
-    if let Some((_, name)) = around.imports.iter().find(|(label, _)| !node.spec.labels.contains_key(*label)) {
+    let own_imports = node.spec.imports_of(pod);
+    let mut imports = around.imports.iter().chain(&own_imports);
+    if let Some((_, name)) = imports.find(|(label, _)| !node.spec.labels.contains_key(*label)) {
         return Some(Refusal::after(None, format!("node(s) didn't offer the interface {name}").into(), false));
     }
     if cluster.lacks_function(pod, node) {

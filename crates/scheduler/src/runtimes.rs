@@ -1,14 +1,14 @@
 //! Whether a node has the runtime and the architecture for a pod.
 //!
 //! A pod names its runtime only by a RuntimeClass or an annotation. Otherwise its images decide. The cluster knows the imported
-//! images, and the container images that some node has tried to pull.
+//! images, and the container images that some node has tried to pull. A worker may lie, so its pulls count only for its own node.
 
 use std::collections::BTreeSet;
 
 use coracle_api::images::{CONTAINER_HANDLER, CONTAINER_IMAGES, ClusterImage, ContainerImages, ImageVersion, Pulled};
 use coracle_api::resources::RUNTIME_CLASSES;
 use coracle_api::{Fields, Object, ObjectKey};
-use coracle_runtime::canonical_image_name;
+use coracle_runtime::{WORKER_ROLE, canonical_image_name};
 use coracle_store::View;
 use serde_json::Value;
 
@@ -32,6 +32,7 @@ pub struct NodeRuntimes {
     handlers: BTreeSet<String>,
     architecture: String,
     images: ContainerImages,
+    is_worker: bool,
 }
 
 impl NodeRuntimes {
@@ -44,6 +45,7 @@ impl NodeRuntimes {
             handlers: handlers.filter_map(|handler| Some(handler["name"].as_str()?.to_owned())).collect(),
             architecture: node.metadata().labels.get("kubernetes.io/arch").cloned().unwrap_or_default(),
             images: images.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default(),
+            is_worker: node.metadata().labels.contains_key(WORKER_ROLE),
         })
     }
 
@@ -69,6 +71,10 @@ pub struct Needs {
     architectures: BTreeSet<String>,
     /// The architectures for which a registry lacks one of its images.
     excluded: BTreeSet<String>,
+    /// The canonical names of its images that come from a registry.
+    pulled_images: Vec<String>,
+    /// Whether the pod chooses its runtime itself.
+    names_handler: bool,
     /// Whether one of its images may be a container image that no node has tried yet.
     pub(crate) is_uncertain: bool,
 }
@@ -83,6 +89,7 @@ impl Needs {
         let named = named.chain(class.as_ref().map(|class| &class["handler"]));
         needs.handlers.extend(named.filter_map(Value::as_str).map(str::to_owned));
         let is_named = !needs.handlers.is_empty();
+        needs.names_handler = is_named;
         // As in Kubernetes, the node reports an unknown handler. A node with one of Coracle's own handlers may still join.
         let is_offered = |handler: &String| nodes.iter().any(|node| node.handlers.contains(handler));
         needs
@@ -96,11 +103,13 @@ impl Needs {
                 is_container = image.version.architecture.is_some();
                 needs.architectures.extend(image.version.architecture);
             } else {
-                for (node, pulled) in nodes.iter().filter_map(|node| Some((node, node.images.get(&name)?))) {
+                let trusted = nodes.iter().filter(|node| !node.is_worker);
+                for (node, pulled) in trusted.filter_map(|node| Some((node, node.images.get(&name)?))) {
                     is_container = true;
                     needs.excluded.extend((*pulled == Pulled::OtherArchitecture).then(|| node.architecture.clone()));
                 }
                 needs.is_uncertain |= !is_container && !is_named;
+                needs.pulled_images.push(name);
             }
             // A name can have a variant for each runtime, and then the pod's own choice counts.
             needs.handlers.extend((is_container && !is_named).then(|| CONTAINER_HANDLER.to_owned()));
@@ -113,8 +122,13 @@ impl Needs {
         if let Some(handler) = self.handlers.difference(&node.handlers).next() {
             return Some(format!("node(s) didn't have the runtime {handler}"));
         }
+        let own_pulls: Vec<Pulled> =
+            self.pulled_images.iter().filter_map(|name| node.images.get(name)).copied().collect();
+        if !own_pulls.is_empty() && !self.names_handler && !node.runs_containers() {
+            return Some(format!("node(s) didn't have the runtime {CONTAINER_HANDLER}"));
+        }
         let is_foreign = self.architectures.iter().any(|architecture| *architecture != node.architecture);
-        (is_foreign || self.excluded.contains(&node.architecture))
+        (is_foreign || own_pulls.contains(&Pulled::OtherArchitecture) || self.excluded.contains(&node.architecture))
             .then(|| "node(s) didn't match the architecture of the pod's image".to_owned())
     }
 }

@@ -26,6 +26,8 @@ use crate::node_feed::with_volumes;
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
 const STRATEGIC: &str = "application/strategic-merge-patch+json";
+/// The prefix length of the smallest pod range that the API server reserves for a node.
+const NODE_PREFIX: u8 = 24;
 /// The longest checksum of an image's copy.
 const CHECKSUM_BYTES_MAX: usize = 200;
 
@@ -141,7 +143,9 @@ fn is_registration(ranges: &Ranges, node: &str, body: &Value) -> bool {
         let (network, prefix) = range.as_str().and_then(|range| range.split_once('/')).unwrap_or_default();
         let (Ok(network), Ok(prefix)) = (network.parse::<Ipv4Addr>(), prefix.parse::<u8>()) else { return false };
         let shared = (network.to_bits() ^ ranges.pod_network.to_bits()).leading_zeros();
-        prefix >= ranges.pod_prefix && shared >= ranges.pod_prefix.into()
+        // The API server reserves only whole ranges for their node. Any other could overlap the range of another node.
+        let is_whole = prefix <= NODE_PREFIX && network.to_bits().trailing_zeros() + u32::from(prefix) >= 32;
+        is_whole && prefix >= ranges.pod_prefix && shared >= ranges.pod_prefix.into()
     };
     let is_range = |spec: &Value| {
         has_only(spec, &["podCIDR", "podCIDRs"])

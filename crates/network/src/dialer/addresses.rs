@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use coracle_api::resources::{NODES, SERVICES};
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision};
+use coracle_runtime::WORKER_ROLE;
 use coracle_store::View;
 
 use super::Service;
@@ -44,6 +45,19 @@ impl Addresses {
 
     /// Whether an address is a node's own.
     pub(crate) fn is_node(&self, view: &View, address: IpAddr) -> bool {
+        self.is_node_where(view, address, |_| true)
+    }
+
+    /// Whether an address is that of the node `own`, or of a full member's node. A worker may report any address.
+    pub(crate) fn is_trusted_node(&self, view: &View, address: IpAddr, own: &str) -> bool {
+        let is_worker = |node: &ObjectKey| {
+            // The index may be newer than the view.
+            view.object(node).is_none_or(|node| node.metadata().labels.contains_key(WORKER_ROLE))
+        };
+        self.is_node_where(view, address, |node| *node.name == *own || !is_worker(node))
+    }
+
+    fn is_node_where(&self, view: &View, address: IpAddr, counts: impl Fn(&ObjectKey) -> bool) -> bool {
         const FIELDS: Fields = Fields::Only(&[("status", Fields::Only(&[("addresses", Fields::All)]))]);
         if address.is_loopback() {
             return true;
@@ -54,7 +68,7 @@ impl Addresses {
             let entries = node["status"]["addresses"].as_array().into_iter().flatten();
             entries.filter_map(|entry| entry["address"].as_str()?.parse::<IpAddr>().ok()).collect()
         });
-        index.owners.contains_key(&address)
+        index.owners.get(&address).is_some_and(|nodes| nodes.iter().any(counts))
     }
 }
 
