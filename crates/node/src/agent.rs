@@ -71,6 +71,7 @@ impl NodeAgent {
             objects,
             quiet: false,
             is_returning: false,
+            is_unready: false,
             pulls: BTreeMap::new(),
             probes: BTreeMap::new(),
             requests: BTreeMap::new(),
@@ -108,6 +109,10 @@ impl NodeAgent {
             self.begin(now, &mut out);
         }
         self.take(now, input, &mut out);
+        let was_unready = std::mem::replace(&mut self.shared.is_unready, self.node.is_unready());
+        if was_unready && !self.shared.is_unready {
+            self.pods.touch_all();
+        }
         let mut context = Context { now, shared: &mut self.shared, out: &mut out };
         self.pods.advance(&mut context);
         self.node.advance(self.pods.is_clean(), || self.pods.delay_return(), &mut context);
@@ -242,7 +247,7 @@ impl NodeAgent {
 
     fn answer(&mut self, now: Now, id: RequestId, response: &Response, out: &mut Vec<Output>) {
         let Some(purpose) = self.shared.requests.remove(&id) else { return };
-        let context = Context { now, shared: &mut self.shared, out };
+        let mut context = Context { now, shared: &mut self.shared, out };
         match purpose {
             Purpose::Pod(uid) => {
                 if response.is_success() {
@@ -252,7 +257,7 @@ impl NodeAgent {
                 // The answer may hold a token.
                 self.something_happened(now);
             }
-            Purpose::RegisterNode | Purpose::NodeStatus => self.node.answered(&purpose, response, &context),
+            Purpose::RegisterNode | Purpose::NodeStatus => self.node.answered(response, &mut context),
         }
     }
 

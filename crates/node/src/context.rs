@@ -35,6 +35,8 @@ pub(crate) struct Shared {
     pub(crate) quiet: bool,
     /// The node waits for its deleted pods before it reports Ready.
     pub(crate) is_returning: bool,
+    /// The API server has the Node as not Ready.
+    pub(crate) is_unready: bool,
     pub(crate) addresses: Addresses,
     /// Pulls without an answer: bounded by the containers that wait for them.
     pub(crate) pulls: BTreeMap<PullId, Pull>,

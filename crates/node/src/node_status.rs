@@ -85,7 +85,11 @@ pub(crate) struct NodeReport {
     pressure: BTreeSet<&'static str>,
     in_flight: Option<Sent>,
     backoff: Backoff,
+    /// The waits after writes of the status that succeeded but had no effect.
+    undone: Backoff,
     retry: Option<Instant>,
+    /// Whether the wait of `retry` follows an outage of the API server, rather than a denial of this write.
+    waits_for_server: bool,
     /// The status and last transition of the conditions in the API, by type.
     observed: BTreeMap<String, (String, Timestamp)>,
     /// The revision of the last answer. Earlier watch events are stale.
@@ -105,7 +109,8 @@ pub(crate) struct NodeReport {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sent {
-    Registration,
+    Creation,
+    Metadata,
     HeartbeatTime,
     Status { ready: bool },
 }
@@ -127,7 +132,9 @@ impl Default for NodeReport {
             pressure: BTreeSet::new(),
             in_flight: None,
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
+            undone: Backoff::new(RETRY_INITIAL, RETRY_MAX),
             retry: None,
+            waits_for_server: false,
             observed: BTreeMap::new(),
             revision: Revision::default(),
             watched: Revision::default(),
@@ -149,6 +156,11 @@ impl NodeReport {
     /// Whether the node waits for its deleted pods before it reports Ready.
     pub(crate) fn is_returning(&self) -> bool {
         self.returning.is_some()
+    }
+
+    /// Whether the API server has the Node as not Ready. The node lifecycle controller then marks each ready pod as unready.
+    pub(crate) fn is_unready(&self) -> bool {
+        self.observed.get(READY).is_some_and(|(status, _)| status != "True")
     }
 
     fn is_observed(&self, kind: &str, status: &str) -> bool {
@@ -221,11 +233,11 @@ impl NodeReport {
         self.acknowledged = None;
     }
 
-    /// Ends the wait after a failure, because the API server takes writes again.
-    ///
-    /// While the Node is not Ready, the node lifecycle controller undoes each report of a ready pod, and the agent repeats it at once.
+    /// Ends the wait after an outage, because the API server takes writes again. No pod is ready before its Node is.
     pub(crate) fn retry_now(&mut self) {
-        self.retry = None;
+        if self.waits_for_server {
+            self.retry = None;
+        }
     }
 
     /// Sends pending changes, one request at a time. `must_wait` says whether a node that was silent waits for its pods.
@@ -282,7 +294,7 @@ impl NodeReport {
         }
         let request = Request::new(Method::Post, "/api/v1/nodes", UserInfo::node(&config.name)).json(node);
         context.request(Purpose::RegisterNode, request);
-        self.in_flight = Some(Sent::Registration);
+        self.in_flight = Some(Sent::Creation);
     }
 
     fn update_labels(&mut self, context: &mut Context<'_>) {
@@ -300,7 +312,7 @@ impl NodeReport {
                 .content_type("application/merge-patch+json")
                 .json(json!({"metadata": metadata}));
         context.request(Purpose::RegisterNode, request);
-        self.in_flight = Some(Sent::Registration);
+        self.in_flight = Some(Sent::Metadata);
     }
 
     fn send_status(&mut self, ready: bool, context: &mut Context<'_>) {
@@ -353,6 +365,7 @@ impl NodeReport {
         if deleted {
             self.registration = Registration::Missing;
             self.acknowledged = None;
+            self.retry = None;
             self.observed.clear();
             self.advertised.clear();
         } else {
@@ -384,20 +397,17 @@ impl NodeReport {
     }
 
     /// The API server answered.
-    pub(crate) fn answered(&mut self, purpose: &Purpose, response: &Response, context: &Context<'_>) {
+    pub(crate) fn answered(&mut self, response: &Response, context: &mut Context<'_>) {
         let Some(sent) = self.in_flight.take() else { return };
         let node = response.value();
         let revision = Revision::parse(Node(&node).metadata().resource_version()).unwrap_or_default();
         // The watch may already have delivered another writer's later write, which then counts.
         let newest = revision >= self.revision;
         self.revision = self.revision.max(revision);
+        // Only an accepted status resets the back-off. The other writes merely lead up to it, and it may be refused again.
         match (sent, response.status) {
-            (Sent::Registration, 409) if *purpose == Purpose::RegisterNode => self.registration = Registration::Found,
-            (_, 404) => {
-                self.registration = Registration::Missing;
-                self.acknowledged = None;
-            }
-            (Sent::Registration, 200..300) => {
+            (Sent::Creation, 409) => self.registration = Registration::Found,
+            (Sent::Creation | Sent::Metadata, 200..300) => {
                 self.registration = Registration::Done;
                 if newest {
                     self.observe(&node);
@@ -409,22 +419,50 @@ impl NodeReport {
                 if newest {
                     self.observe(&node);
                 }
-                // The back-off stays, because the API server may still refuse the status.
-                return;
             }
             (Sent::Status { ready }, 200..300) => {
+                self.backoff.reset();
                 if newest {
                     self.acknowledged = Some(ready);
                     self.observe(&node);
+                    self.wait_if_undone(context.now.mono);
                 }
             }
-            (_, status) => {
-                tracing::warn!(node = context.shared.config.name, status, "the API server refused the node's report");
-                self.retry = Some(context.now.mono + self.backoff.next_wait());
-                return;
+            (_, code) => {
+                // The Node is gone, unless a webhook chose this code for its denial. So this case waits, too.
+                if code == 404 {
+                    self.registration = Registration::Missing;
+                    self.acknowledged = None;
+                }
+                self.refused(response, context);
             }
         }
-        self.backoff.reset();
+    }
+
+    /// Backs off if the Node still differs from the status that was just written, as when a mutating policy undoes each write.
+    fn wait_if_undone(&mut self, now: Instant) {
+        if self.acknowledged.is_some() {
+            self.undone.reset();
+            return;
+        }
+        let wait = self.undone.next_wait();
+        // Once is no sign of that: a change of the node may have crossed the write.
+        if wait > RETRY_INITIAL {
+            self.retry = Some(now + wait);
+            self.waits_for_server = false;
+        }
+    }
+
+    /// Backs off after a failed write, and reports a denial in an Event.
+    fn refused(&mut self, response: &Response, context: &mut Context<'_>) {
+        let status = response.status;
+        tracing::warn!(node = context.shared.config.name, status, "the API server refused the node's report");
+        self.retry = Some(context.now.mono + self.backoff.next_wait());
+        self.waits_for_server = status == 429 || status >= 500;
+        if let Some(failure) = response.failure().filter(|_| !self.waits_for_server && status != 404) {
+            let message = format!("The API server refused the node's report: {}", failure.message);
+            warn(context, reasons::FAILED_NODE_UPDATE, message);
+        }
     }
 }
 

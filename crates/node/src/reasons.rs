@@ -30,6 +30,8 @@ pub(crate) const FAILED_MEASUREMENT: &str = "FailedMeasurement";
 pub(crate) const FAILED_MOUNT: &str = "FailedMount";
 pub(crate) const FAILED_POST_START_HOOK: &str = "FailedPostStartHook";
 pub(crate) const FAILED_PRE_STOP_HOOK: &str = "FailedPreStopHook";
+/// Coracle's own: a kubelet only logs that the API server refused an update of its Node.
+pub(crate) const FAILED_NODE_UPDATE: &str = "FailedNodeUpdate";
 pub(crate) const FREE_DISK_SPACE_FAILED: &str = "FreeDiskSpaceFailed";
 pub(crate) const IMAGE_PULL_BACK_OFF: &str = "ImagePullBackOff";
 pub(crate) const INSPECT_FAILED: &str = "InspectFailed";

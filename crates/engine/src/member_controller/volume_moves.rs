@@ -150,7 +150,9 @@ impl VolumeMoves {
         }
         let is_earlier = |pod: &Object| pod.metadata().uid.as_ref().is_some_and(|uid| progress.pods.contains(uid));
         if let Some(pod) = pods.iter().find(|pod| is_earlier(pod) && pod.metadata().deletion_timestamp.is_none()) {
-            return Step::request(deletion_of(pod, USER), |_, _, _| Step::end(Requeue::After(POLL)));
+            return Step::request(deletion_of(pod, USER), |_, _, response| {
+                Step::end(if response.is_success() { Requeue::After(POLL) } else { Requeue::Retry })
+            });
         }
         // A lost node never confirms the end of its pods, and a restore needs nothing from it.
         let is_lost = from != self.node && !is_ready(view, &from);

@@ -50,6 +50,8 @@ pub(super) struct Report {
     /// The status that the API server has, and the revision that wrote it.
     acknowledged: Option<Summary>,
     revision: Revision,
+    /// Another writer has changed a condition of that status since.
+    is_overwritten: bool,
     /// The request without an answer.
     in_flight: Option<(RequestId, Sent)>,
     /// The worker advanced while that request was in flight or the report was held back, so the status may have changed.
@@ -93,6 +95,7 @@ impl Report {
             conditions: Condition::known(status),
             acknowledged: None,
             revision: Revision::default(),
+            is_overwritten: false,
             in_flight: None,
             outdated: false,
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
@@ -112,13 +115,14 @@ impl Report {
         let Some(own) = self.acknowledged.as_ref().filter(|_| revision > self.revision) else { return };
         let is_there = |kind: &str, holds: &str| status.conditions().of_type(kind).status() == holds;
         if !own.conditions.iter().all(|&(kind, holds)| is_there(kind, holds)) {
-            self.acknowledged = None;
+            self.is_overwritten = true;
         }
     }
 
     /// Whether the latest status is acknowledged or in flight.
     pub(super) fn is_current(&self) -> bool {
-        !self.outdated && self.due.is_none() && (self.in_flight.is_some() || self.acknowledged.is_some())
+        let is_acknowledged = self.acknowledged.is_some() && !self.is_overwritten;
+        !self.outdated && self.due.is_none() && (self.in_flight.is_some() || is_acknowledged)
     }
 
     /// Whether no request is due or in flight.
@@ -163,7 +167,10 @@ impl PodWorker {
             conditions.shrink_to_fit();
             self.report.conditions = conditions;
             self.report.inherited = self.report.inherited && is_stored(&status, self.pod.status());
-            if !self.report.inherited && self.report.acknowledged.as_ref() != Some(&summary) {
+            let has_changed = self.report.acknowledged.as_ref() != Some(&summary);
+            // While the Node is not Ready, the agent and the node lifecycle controller would undo each other's writes without end.
+            let restores = self.report.is_overwritten && !context.shared.is_unready;
+            if !self.report.inherited && (has_changed || restores) {
                 return self.send_status(status, summary, context);
             }
         }
@@ -247,6 +254,7 @@ impl PodWorker {
             Sent::Status(summary) => {
                 self.report.revision = revision_of(&response.bytes()).unwrap_or_default();
                 self.report.acknowledged = Some(summary);
+                self.report.is_overwritten = false;
                 // The watch may have told of a later write already.
                 if self.pod.revision > self.report.revision {
                     self.report.compare(self.pod.revision, self.pod.status());
