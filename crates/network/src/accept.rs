@@ -1,47 +1,112 @@
-//! Accepts the connections of a socket and serves a bounded number concurrently.
+//! Accepts the connections of a socket, and shares a limited number of places fairly between the clients' addresses.
+//!
+//! The listener never stops accepting. In the kernel's backlog, every client would wait behind the connections of one flooding address.
 
+mod connection;
+mod places;
+
+use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
+
+pub use self::connection::Connection;
+use self::places::{PlaceId, Places};
 
 /// How long a socket waits for others to close their file descriptors when there is none left.
 const EXHAUSTED_WAIT: Duration = Duration::from_millis(50);
+/// The most connections of a listener that wait for a place, and never more than it has places. Each holds a file descriptor.
+const WAITING_MAX: usize = 1_024;
+/// How often a listener with waiting clients looks for stalled connections.
+const STALL_CHECK: Duration = Duration::from_millis(250);
 
-/// Serves at most `most` connections at a time until the socket closes. More wait in the kernel's backlog. Open connections outlive the
-/// socket.
+/// Serves at most `most` connections at a time until the socket closes. Open connections outlive the socket.
+///
+/// One address gets three quarters of the places. A client without a place takes one from an address that has more, or from a
+/// stalled connection, and otherwise waits. The future of a connection that loses its place is dropped, which must close it.
 pub async fn connections<Serving>(
     listener: &TcpListener,
     most: usize,
     closed: &CancellationToken,
-    serve: impl Fn(TcpStream, SocketAddr) -> Serving,
+    serve: impl Fn(Connection, SocketAddr) -> Serving,
 ) where
     Serving: Future<Output = ()> + Send + 'static,
 {
-    let permits = Arc::new(Semaphore::new(most));
+    let (ended, mut endings) = mpsc::unbounded_channel();
+    let start = |places: &mut Places, Client { stream, from }| {
+        let connection = Connection::new(stream);
+        let last_sent = connection.last_sent();
+        let serving = serve(connection, from);
+        places.insert(from.ip(), last_sent, |place| {
+            let ending = Ending { place, ended: ended.clone() };
+            let task = tokio::spawn(async move {
+                let _ending = ending;
+                serving.await;
+            });
+            task.abort_handle()
+        });
+    };
+    let mut places = Places::new(most);
+    let mut waiting: VecDeque<Client> = VecDeque::new();
+    let mut next_check = Instant::now();
     loop {
-        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-        let accepted = tokio::select! {
+        tokio::select! {
             biased;
             () = closed.cancelled() => return,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
-            Ok((stream, from)) => {
-                let serving = serve(stream, from);
-                tokio::spawn(async move {
-                    serving.await;
-                    drop(permit);
-                });
+            Some(place) = endings.recv() => {
+                places.remove(place);
+                let next = waiting.iter().position(|client| places.has_room(client.from.ip()));
+                if let Some(client) = next.and_then(|index| waiting.remove(index)) {
+                    start(&mut places, client);
+                }
             }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(EXHAUSTED_WAIT).await;
+            () = sleep_until(next_check), if !waiting.is_empty() => {
+                next_check = Instant::now() + STALL_CHECK;
+                while let Some(client) = waiting.pop_front_if(|client| places.make_room(client.from.ip(), Instant::now())) {
+                    start(&mut places, client);
+                }
             }
+            accepted = listener.accept() => match accepted {
+                Ok((stream, from)) if places.make_room(from.ip(), Instant::now()) => {
+                    start(&mut places, Client { stream, from });
+                }
+                Ok((stream, from)) => {
+                    if waiting.len() >= most.min(WAITING_MAX) {
+                        tracing::debug!(%from, "too many connections wait at a port, and the oldest is closed");
+                        waiting.pop_front();
+                    }
+                    waiting.push_back(Client { stream, from });
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection");
+                    tokio::time::sleep(EXHAUSTED_WAIT).await;
+                }
+            },
         }
+    }
+}
+
+/// An accepted connection that is not served yet.
+struct Client {
+    stream: TcpStream,
+    from: SocketAddr,
+}
+
+/// Tells the listener that a connection's task has ended, even by a panic.
+struct Ending {
+    place: PlaceId,
+    /// It holds at most one message for each task.
+    ended: mpsc::UnboundedSender<PlaceId>,
+}
+
+impl Drop for Ending {
+    fn drop(&mut self) {
+        // The listener may have closed.
+        let _ = self.ended.send(self.place);
     }
 }
 

@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::extract::ConnectInfo;
 use bytes::Bytes;
 use coracle_network::Ending;
+use coracle_sandbox::clients::Clients;
 use futures_util::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -47,6 +48,7 @@ where
 pub(crate) fn serve(context: Context, mut listener: Listener, service: Boxed) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (permits, mut is_open) = (Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)), true);
+        let clients = Arc::new(Clients::default());
         loop {
             let next = async { (Arc::clone(&permits).acquire_owned().await, listener.accept().await) };
             let next = tokio::select! {
@@ -56,9 +58,11 @@ pub(crate) fn serve(context: Context, mut listener: Listener, service: Boxed) ->
             };
             match next {
                 Some((permit, Ok((connection, from)))) => {
+                    let Some(counted) = clients.enter(Some(from)) else { continue };
                     let serving = serve_connection(context.clone(), connection, from, service.clone());
                     context.spawn(async move {
                         serving.await;
+                        drop(counted);
                         drop(permit);
                     });
                 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_runtime::{ByteStream, Exit, HttpBody, OpenPort, Responder, Serving, Unserved};
+use coracle_sandbox::clients::Clients;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -79,6 +80,7 @@ pub(crate) struct Service {
     waits_for_permit: AtomicBool,
     phase: watch::Sender<Phase>,
     connections: Arc<Semaphore>,
+    clients: Arc<Clients>,
     streams: Arc<Semaphore>,
     /// Its ports in the network of another runtime's sandbox, until it listens no more.
     outside: Mutex<Vec<OpenPort>>,
@@ -103,6 +105,7 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
         waits_for_permit: AtomicBool::new(false),
         phase: watch::Sender::new(Phase::Serving),
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
+        clients: Arc::default(),
         streams: Arc::new(Semaphore::new(STREAMS_MAX)),
         outside: Mutex::default(),
         fatal: watch::Sender::new(None),
@@ -137,6 +140,7 @@ impl Drop for Served {
 
 impl HttpService for Service {
     fn connect(self: Arc<Self>, from: Option<SocketAddr>) -> Option<ByteStream> {
+        let counted = self.clients.enter(from)?;
         let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
         let exchanges = Arc::<Exchanges>::default();
         let (theirs, ours) = pipe::pair(&exchanges);
@@ -145,18 +149,21 @@ impl HttpService for Service {
         let connection = Arc::clone(&self).connection(ours, from, left, exchanges);
         self.shared.services.spawn(async move {
             drop(connection.await);
+            drop(counted);
             drop(permit);
         });
         Some(theirs)
     }
 
     fn take(self: Arc<Self>, client: ByteStream, from: Option<SocketAddr>) -> Result<Serving, ByteStream> {
+        let Some(counted) = self.clients.enter(from) else { return Err(client) };
         let Ok(permit) = Arc::clone(&self.connections).try_acquire_owned() else { return Err(client) };
         let line = Line::new(client);
         let broken = line.broken();
         let connection = Arc::clone(&self).connection(line, from, broken, Arc::default());
         let task = self.shared.services.spawn(async move {
             let drained = connection.await;
+            drop(counted);
             drop(permit);
             let (line, begun) = drained?;
             let (client, rest) = line.give_back()?;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 /// The ephemeral ports, in Linux's range.
 pub const EPHEMERAL: std::ops::RangeInclusive<u16> = 32_768..=60_999;
 /// The source of a client without a cluster address: the node itself, for probes.
-const NODE: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
+pub(crate) const NODE: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
 
 /// Which of a pod's addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,6 +5,7 @@
 
 pub mod absent;
 pub mod addresses;
+pub mod clients;
 pub mod invocation;
 pub mod open_files;
 pub mod usage;

@@ -19,13 +19,13 @@ use coracle_runtime::{
 };
 use coracle_runtime_docker::{DockerRuntime, PodNetwork};
 use coracle_runtime_wasm::WasmRuntime;
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::CancellationToken;
 
-/// How many connections a port has at a time; more wait in the operating system's queue.
+/// How many connections a port has at a time.
 const CONNECTIONS_MAX: usize = 1_024;
 /// The kernel counts containers and this process counts guests, so neither can limit their sum.
 const NO_SHARED_LIMITS: &str =
@@ -335,8 +335,8 @@ async fn receive(wasm: Weak<WasmRuntime>, pod: Uid, port: u16, socket: UdpSocket
     services::receive(&socket, &flows, &closed, begin).await;
 }
 
-async fn join(wasm: &WasmRuntime, spec: StreamSpec, client: TcpStream) -> io::Result<()> {
-    let _ = client.set_nodelay(true);
+async fn join(wasm: &WasmRuntime, spec: StreamSpec, client: accept::Connection) -> io::Result<()> {
+    let _ = client.socket().set_nodelay(true);
     match wasm.serve(&spec, Box::pin(Socket::new(client))) {
         Ok(serving) => {
             // No other endpoint can take a connection that the guest returns.

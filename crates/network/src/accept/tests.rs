@@ -1,9 +1,7 @@
 //! Clients from several addresses at a listener of eight connections, which echoes bytes.
 
-use std::time::Duration;
-
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
 use super::*;
@@ -64,4 +62,26 @@ async fn a_client_beyond_the_share_of_its_address_is_served_when_another_one_lea
     for stream in &mut open {
         assert!(is_served(stream).await);
     }
+}
+
+#[tokio::test]
+async fn a_stalled_connection_gives_way_to_its_own_address_and_one_that_is_in_use_does_not() {
+    let server = echo_server().await;
+    let mut in_use = connect(server, 2).await;
+    let mut stalled = Vec::new();
+    for _ in 1..MOST * 3 / 4 {
+        stalled.push(connect(server, 2).await);
+    }
+    let mut late = connect(server, 2).await;
+    let keeps_talking = async {
+        let mut turns = tokio::time::interval(Duration::from_millis(20));
+        while is_served(&mut in_use).await {
+            turns.tick().await;
+        }
+    };
+    tokio::select! {
+        served = is_served(&mut late) => assert!(served),
+        () = keeps_talking => panic!("the connection in use was closed"),
+    }
+    assert!(!is_served(&mut stalled[0]).await);
 }

@@ -18,7 +18,7 @@ use crate::accept;
 
 /// How many questions over UDP wait for others outside at a time; more are dropped, and clients ask again.
 const QUESTIONS_MAX: usize = 1024;
-/// How many connections there are at a time; more wait in the operating system's queue.
+/// How many connections there are at a time.
 const CONNECTIONS_MAX: usize = 256;
 /// How long a client may be silent on a connection, or take nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(10);

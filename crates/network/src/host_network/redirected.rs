@@ -30,7 +30,7 @@ use crate::dns;
 use crate::scale_to_zero::is_scaled;
 use crate::services::{Ends, Flow, Flows};
 
-/// How many connections there are at a time; more wait in the operating system's queue.
+/// How many connections there are at a time.
 const CONNECTIONS_MAX: usize = 8192;
 /// How many questions to the DNS are worked on at a time; more are lost, and clients ask again.
 const QUESTIONS_MAX: usize = 1024;
@@ -203,14 +203,14 @@ async fn dial(plane: &Arc<DataPlane>, from: IpAddr, to: SocketAddr) -> Option<By
     dialed.inspect_err(|error| tracing::debug!(%from, %to, %error, "a connection into the cluster is refused")).ok()
 }
 
-async fn join(plane: &Arc<DataPlane>, handshakes: &Handshakes, client: TcpStream, from: SocketAddr) {
+async fn join(plane: &Arc<DataPlane>, handshakes: &Handshakes, client: accept::Connection, from: SocketAddr) {
     // A client that has passed the queue unchecked sees a reset, not an end of the stream.
     let refuse = |client: &TcpStream| drop(SockRef::from(client).set_linger(Some(Duration::ZERO)));
-    let Some(to) = meant_for(&client) else { return refuse(&client) };
-    let _ = client.set_nodelay(true);
+    let Some(to) = meant_for(client.socket()) else { return refuse(client.socket()) };
+    let _ = client.socket().set_nodelay(true);
     let waiting = handshakes.backends().remove(&(from, to)).flatten().map(|(backend, _)| backend);
     let backend = if waiting.is_some() { waiting } else { dial(plane, from.ip(), to).await };
-    let Some(backend) = backend else { return refuse(&client) };
+    let Some(backend) = backend else { return refuse(client.socket()) };
     if let Err(error) = both_ways(client, backend.compat()).await {
         tracing::debug!(%from, %to, %error, "a connection into the cluster broke");
     }

@@ -12,7 +12,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -21,7 +21,7 @@ use super::Shared;
 use super::proxy::{Client, Switched};
 use crate::{Ending, accept, discard_unread};
 
-/// How many connections each socket has at a time; more wait in the operating system's queue.
+/// How many connections each socket has at a time.
 const CONNECTIONS_MAX: usize = 4096;
 /// Streams of one HTTP/2 connection.
 const STREAMS_MAX: u32 = 250;
@@ -49,13 +49,13 @@ pub(super) async fn serve(
 
 async fn connection(
     shared: &Arc<Shared>,
-    stream: TcpStream,
+    stream: accept::Connection,
     from: SocketAddr,
     port: u16,
     acceptor: Option<TlsAcceptor>,
     closed: &CancellationToken,
 ) {
-    let _ = stream.set_nodelay(true);
+    let _ = stream.socket().set_nodelay(true);
     let client = Client { address: from.ip().to_canonical(), port, is_https: acceptor.is_some() };
     let Some(acceptor) = acceptor else { return requests(shared, stream, client, closed).await };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
@@ -72,7 +72,9 @@ async fn requests(
     closed: &CancellationToken,
 ) {
     // Requests that switch protocols leave the connection's own task, and hold its place all the same.
-    let switched = Switched { running: TaskTracker::new(), closed: closed.clone() };
+    let switched = Switched { running: TaskTracker::new(), closed: closed.child_token() };
+    // They also end when the connection loses its place, which drops this future.
+    let _ends_switched = switched.closed.clone().drop_guard();
     let service = service_fn(|request: http::Request<Incoming>| {
         let (shared, switched) = (Arc::clone(shared), switched.clone());
         discard_unread(request, move |request| async move {

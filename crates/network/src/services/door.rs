@@ -3,16 +3,16 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::Behind;
 use super::socket::Socket;
 use crate::DataPlane;
-use crate::accept;
+use crate::accept::{self, Connection};
 use crate::dialer::{self, Protocol, ServicePort, Via};
 
-/// How many connections one port has at a time; more wait in the operating system's queue. Each holds a socket and the
+/// How many connections one port has at a time. Each holds a socket and the
 /// buffers of both its ways.
 const CONNECTIONS_MAX: usize = 1024;
 
@@ -49,8 +49,8 @@ pub(super) async fn accept(plane: Arc<DataPlane>, listener: TcpListener, behind:
 }
 
 /// Joins a client to an endpoint until both have ended; each way ends by itself.
-pub(crate) async fn join(plane: &Arc<DataPlane>, client: TcpStream, to: ServicePort) {
-    let _ = client.set_nodelay(true);
+pub(crate) async fn join(plane: &Arc<DataPlane>, client: Connection, to: ServicePort) {
+    let _ = client.socket().set_nodelay(true);
     let service = to.service.clone();
     match dialer::join_service(plane, to, Box::pin(Socket::new(client))).await {
         Ok(Ok(())) => {}

@@ -19,7 +19,7 @@ use crate::DataPlane;
 use crate::accept;
 use crate::dialer;
 
-/// How many load balancers ask at a time; more wait in the operating system's queue.
+/// How many load balancers ask at a time.
 const CONNECTIONS_MAX: usize = 64;
 /// How long a load balancer may take to ask.
 const HEAD_WAIT: Duration = Duration::from_secs(10);

@@ -6,35 +6,36 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::runtime::{Handle, Id};
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt as _};
+
+use crate::accept::Connection;
 
 /// The socket of a client that was accepted.
 #[derive(Debug)]
 pub struct Socket {
     /// `None`: it was lost on its way.
-    stream: Option<Compat<TcpStream>>,
+    stream: Option<Compat<Connection>>,
     home: Id,
 }
 
 impl Socket {
     /// Wraps an accepted connection. Call it on the async runtime that accepted it.
-    pub fn new(stream: TcpStream) -> Self {
+    pub fn new(stream: Connection) -> Self {
         Self { stream: Some(stream.compat()), home: Handle::current().id() }
     }
 
-    fn stream(&mut self) -> io::Result<Pin<&mut Compat<TcpStream>>> {
+    fn stream(&mut self) -> io::Result<Pin<&mut Compat<Connection>>> {
         self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
     /// The same, known to the async runtime that this is called in.
-    fn stream_here(&mut self) -> io::Result<Pin<&mut Compat<TcpStream>>> {
+    fn stream_here(&mut self) -> io::Result<Pin<&mut Compat<Connection>>> {
         let here = Handle::current().id();
         if self.home != here
             && let Some(stream) = self.stream.take()
         {
-            self.stream = Some(TcpStream::from_std(stream.into_inner().into_std()?)?.compat());
+            self.stream = Some(stream.into_inner().moved_here()?.compat());
             self.home = here;
         }
         self.stream()

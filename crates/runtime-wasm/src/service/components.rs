@@ -37,6 +37,7 @@ impl Service {
             waits_for_permit: AtomicBool::new(false),
             phase: self.phase.clone(),
             connections: Arc::clone(&self.connections),
+            clients: Arc::clone(&self.clients),
             streams: Arc::clone(&self.streams),
             outside: Mutex::default(),
             fatal: self.fatal.clone(),

@@ -1,0 +1,50 @@
+//! Counts the connections of a pod's HTTP server by the client's address, so that one address cannot take them all.
+//!
+//! Each port of a node has such a limit too, but a client can reach one pod through many ports and nodes.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::addresses::NODE;
+
+/// The connections of one address, of the 1,024 that a server has. It exceeds what one port of a node lets an address have.
+const PER_ADDRESS_MAX: u32 = 896;
+
+/// The open connections of one server.
+#[derive(Debug, Default)]
+pub struct Clients(Mutex<BTreeMap<IpAddr, u32>>);
+
+/// One counted connection, until it is dropped.
+#[derive(Debug)]
+pub struct Counted {
+    clients: Arc<Clients>,
+    address: IpAddr,
+}
+
+impl Clients {
+    /// Counts a connection. `None`: its address has too many. The node has no limit, because it connects for all clients of an Ingress.
+    pub fn enter(self: &Arc<Self>, from: Option<SocketAddr>) -> Option<Counted> {
+        let address = from.map_or(NODE, |from| from.ip());
+        let mut counts = self.counts();
+        let count = counts.entry(address).or_default();
+        if *count >= PER_ADDRESS_MAX && address != NODE {
+            return None;
+        }
+        *count += 1;
+        Some(Counted { clients: Arc::clone(self), address })
+    }
+
+    fn counts(&self) -> MutexGuard<'_, BTreeMap<IpAddr, u32>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        let mut counts = self.clients.counts();
+        if let Some(count) = counts.remove(&self.address).filter(|count| *count > 1) {
+            counts.insert(self.address, count - 1);
+        }
+    }
+}
