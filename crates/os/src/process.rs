@@ -85,6 +85,14 @@ pub fn enable_escapes() -> bool {
     }
 }
 
+/// Returns the free memory of glibc's allocator to the system, which it otherwise keeps after a peak. Elsewhere it does nothing.
+pub fn trim_heap() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    #[expect(unsafe_code, reason = "the call has no safe wrapper")]
+    // SAFETY: `malloc_trim` takes no pointer, and any thread may call it at any time.
+    let _ = unsafe { libc::malloc_trim(0) };
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,8 +5,11 @@
 //! New instances then take the optimised code; a running instance keeps the code that it started with.
 //! Under virtual time Winch compiles every image that it can, and its code stays. Otherwise a state folder keeps only optimised code.
 //! A cache keeps quick code too, because a short test ends before Cranelift does.
+//!
+//! Each step starts only when the machine has the memory that it is estimated to need. Where only Winch fits, the quick code stays.
 
 mod cache;
+mod footprint;
 mod machine_code;
 mod queue;
 
@@ -22,12 +25,14 @@ use coracle_images::{Image, ImageDetails, ImageStore, compiled_size};
 use tokio::sync::{OnceCell, watch};
 
 use self::cache::CodeCache;
+use self::footprint::Footprint;
 use self::machine_code::{CodeFiles, MachineCode};
-use self::queue::Queue;
+use self::queue::{Permit, Queue};
 use crate::application::{ApplicationFormat, adapted};
 use crate::binary::code_size;
 use crate::engine::{Engines, Flavor};
 use crate::interface::Interfaces;
+use crate::memory::{NeverFits, NodeMemory, Reservation};
 use crate::offers;
 use crate::offers::Calls;
 use crate::options::WasmOptions;
@@ -44,6 +49,12 @@ const QUICK_FROM: u64 = if cfg!(debug_assertions) { 16 << 10 } else { LARGE };
 const BACKGROUND: i32 = 10;
 /// The time that waiting containers get to start on quick code. Even nice threads delay them, through caches and the process's memory map.
 const HEAD_START: Duration = Duration::from_millis(250);
+/// How long a container's creation waits for memory. Then it fails and the node retries it, because a waiting pod cannot be deleted.
+const MEMORY_WAIT: Duration = Duration::from_secs(30);
+/// The bytes of memory from which a step is worth the time to return its freed memory to the system.
+const TRIM_FROM: u64 = 32 << 20;
+/// How often an optimisation that waits for memory checks that its program is still in use.
+const UNUSED_CHECK: Duration = Duration::from_mins(10);
 
 /// Compiles, and remembers.
 #[derive(Debug)]
@@ -53,6 +64,7 @@ pub(crate) struct Compiler {
     cache: Option<CodeCache>,
     images: Arc<ImageStore>,
     engines: Arc<Engines>,
+    memory: Arc<NodeMemory>,
     pub(crate) formats: Vec<Arc<dyn ApplicationFormat>>,
     quick_start: bool,
     /// Reads images and loads kept code, so neither waits for a compilation.
@@ -75,8 +87,35 @@ struct Kept {
 #[derive(Debug, Default)]
 struct Entry {
     program: OnceCell<Arc<Program>>,
-    /// True while the image is in the queue of large ones, or compiles there.
-    is_slow: watch::Sender<bool>,
+    /// Why the image's containers have to wait, if that may take long.
+    delay: watch::Sender<Option<Delay>>,
+}
+
+/// Why a container waits for its program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Delay {
+    /// The image is in the queue of large ones, or compiles there.
+    Compiling,
+    /// The machine lacks the memory for the next step. Both amounts are bytes.
+    Memory { needed: u64, free: u64 },
+}
+
+/// One step on the way to a program.
+#[derive(Clone, Copy)]
+struct Step<'a> {
+    queue: &'a Queue,
+    /// Its rank in the queue.
+    cost: u64,
+    /// The bytes of memory that it needs.
+    memory: u64,
+    /// What its containers are told once it has the memory.
+    delay: Option<Delay>,
+}
+
+/// The right to do a step: a permit of its queue, and its memory.
+struct Admission {
+    _permit: Option<Permit>,
+    memory: Reservation,
 }
 
 /// Chooses the engine of an image's final code.
@@ -92,6 +131,7 @@ struct Job {
     flavor: Arc<Flavor>,
     calls: Calls,
     cost: u64,
+    footprint: Footprint,
     imports: Vec<String>,
 }
 
@@ -113,6 +153,7 @@ impl Compiler {
             cache,
             images,
             engines,
+            memory: Arc::clone(&options.memory),
             formats: options.formats.clone(),
             // wasmtime supports Winch at its first tier, with fuzzing and security releases, on x86-64.
             quick_start: options.quick_start && cfg!(target_arch = "x86_64"),
@@ -124,32 +165,30 @@ impl Compiler {
         }
     }
 
-    /// Returns an image's program, and compiles the image if necessary. The error names the image's defect.
+    /// Returns an image's program, and compiles the image if necessary. The error names the image's defect, or a lack of memory.
     ///
-    /// Calls `on_slow` when it has to wait for the compilation of a large image.
+    /// Calls `on_delay` when it has to wait for the compilation of a large image, and when it has to wait for memory.
     pub(crate) async fn program(
         self: &Arc<Self>,
         image: &Image,
         metering: Metering,
-        on_slow: impl FnOnce(),
+        on_delay: impl Fn(Delay),
     ) -> Result<Arc<Program>, String> {
         let entry = self.entry(&image.digest, metering);
-        let watch = async {
-            let _ = entry.is_slow.subscribe().wait_for(|is_slow| *is_slow).await;
-            on_slow();
-            std::future::pending().await
-        };
-        // Boxed, because every pod's task would have room for it otherwise.
+        // Boxed, because every pod's task would have room for them otherwise.
         let program = entry.program.get_or_try_init(|| Box::pin(self.build(image, metering, &entry)));
         tokio::select! {
             biased;
             program = program => program.cloned(),
-            never = watch => never,
+            shortage = Box::pin(follow_delays(&entry, on_delay)) => Err(shortage),
         }
     }
 
-    /// The sentence for a container that waits for a large image of `size` bytes.
-    pub(crate) fn waiting_message(&self, name: &str, size: u64) -> String {
+    /// The sentence for a container that waits for an image of `size` bytes.
+    pub(crate) fn waiting_message(&self, name: &str, size: u64, delay: Delay) -> String {
+        if let Delay::Memory { needed, free } = delay {
+            return format!("Waiting for memory to compile image {name:?}: {}", shortage(needed, free));
+        }
         let megabytes = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
         let mut message = format!("Compiling image {name:?} ({}) to machine code", megabytes(size));
         if let Some((size, took)) = self.kept().last_large {
@@ -181,22 +220,41 @@ impl Compiler {
         Arc::clone(entry)
     }
 
-    /// Waits for a permit of a queue, then does the work on a thread that may block.
+    /// Waits until a step has both its memory and a permit of its queue. It holds neither while it waits for the other.
+    async fn admit(&self, step: Step<'_>, delay: &watch::Sender<Option<Delay>>) -> Result<Admission, NeverFits> {
+        let memory = &self.memory.compilations;
+        loop {
+            let on_wait = |free| delay.send_modify(|delay| *delay = Some(Delay::Memory { needed: step.memory, free }));
+            memory.wait_for(step.memory, on_wait).await?;
+            delay.send_replace(step.delay);
+            let permit = step.queue.enter(step.cost).await.ok();
+            if let Some(reservation) = memory.try_reserve(step.memory) {
+                return Ok(Admission { _permit: permit, memory: reservation });
+            }
+        }
+    }
+
+    /// Does the work of an admitted step on a thread that may block.
     async fn run<T: Send + 'static>(
         self: &Arc<Self>,
-        queue: &Queue,
-        cost: u64,
+        admission: Admission,
         work: impl FnOnce(&Self) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
-        let (permit, compiler) = (queue.enter(cost).await, Arc::clone(self));
+        let compiler = Arc::clone(self);
         let done = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            work(&compiler)
+            let result = work(&compiler);
+            if admission.memory.bytes() >= TRIM_FROM {
+                coracle_os::process::trim_heap();
+            }
+            drop(admission);
+            result
         });
         done.await.map_err(|error| format!("compiling failed: {error}"))?
     }
 
     async fn build(self: &Arc<Self>, image: &Image, metering: Metering, entry: &Entry) -> Result<Arc<Program>, String> {
+        // An earlier attempt may have given up during its wait.
+        entry.delay.send_replace(None);
         if metering == Metering::Virtual && self.quick_start {
             match self.build_with(Engines::quick, image, metering, entry).await {
                 Ok(program) => return Ok(program),
@@ -214,53 +272,84 @@ impl Compiler {
         entry: &Entry,
     ) -> Result<Arc<Program>, String> {
         let digest = image.digest.clone();
-        let (job, kept) = self.run(&self.reading, image.size, move |this| this.read(engine, digest, metering)).await?;
+        let reading = Step { queue: &self.reading, cost: image.size, memory: image.size, delay: None };
+        let admission = self.admit(reading, &entry.delay).await.map_err(|error| error.to_string())?;
+        let (job, kept) = self.run(admission, move |this| this.read(engine, digest, metering)).await?;
         if let Some(compiled) = kept {
             return Program::new(job.flavor, &compiled, job.imports);
         }
-        entry.is_slow.send_replace(job.cost >= LARGE);
-        let program = self.compile(job, image.size, metering).await;
-        entry.is_slow.send_replace(false);
+        let program = self.compile(job, image.size, metering, entry).await;
+        entry.delay.send_replace(None);
         program
     }
 
-    async fn compile(self: &Arc<Self>, job: Job, size: u64, metering: Metering) -> Result<Arc<Program>, String> {
-        // A guest's count of instructions must not depend on the moment of its start.
-        let may_be_quick = self.quick_start && metering == Metering::Off && job.cost >= QUICK_FROM;
-        let (again, is_large) = (job.clone(), job.cost >= LARGE);
-        let built = self.run(if is_large { &self.large } else { &self.small }, job.cost, move |this| {
-            let started = Instant::now();
-            // Winch lacks some proposals, such as garbage collection and exceptions. Cranelift has the last word on an image.
-            let quick = may_be_quick.then(|| this.quick_program(&job)).and_then(|quick| {
-                quick.inspect_err(|error| tracing::debug!(digest = job.digest, error, "no quick code")).ok()
-            });
-            let is_quick = quick.is_some();
-            let program = quick.map_or_else(|| this.optimised_program(&job), Ok)?;
-            if is_large {
-                this.kept().last_large = Some((size, started.elapsed()));
+    async fn compile(
+        self: &Arc<Self>,
+        job: Job,
+        size: u64,
+        metering: Metering,
+        entry: &Entry,
+    ) -> Result<Arc<Program>, String> {
+        let is_large = job.cost >= LARGE;
+        let queue = if is_large { &self.large } else { &self.small };
+        let step = |memory| Step { queue, cost: job.cost, memory, delay: is_large.then_some(Delay::Compiling) };
+        let timed = |compile: fn(&Self, &Job) -> Result<Arc<Program>, String>| {
+            let job = job.clone();
+            move |this: &Self| {
+                let started = Instant::now();
+                let program = compile(this, &job)?;
+                if is_large {
+                    this.kept().last_large = Some((size, started.elapsed()));
+                }
+                Ok(program)
             }
-            Ok((program, is_quick))
-        });
-        let (program, is_quick) = built.await?;
-        if is_quick {
-            tokio::spawn(Arc::clone(self).optimise_later(again, Arc::downgrade(&program)));
+        };
+        // A guest's count of instructions must not depend on the moment of its start.
+        if self.quick_start && metering == Metering::Off && job.cost >= QUICK_FROM {
+            let admission =
+                self.admit(step(job.footprint.quick), &entry.delay).await.map_err(|error| error.to_string())?;
+            match self.run(admission, timed(Self::quick_program)).await {
+                Ok(program) => {
+                    tokio::spawn(Arc::clone(self).optimise_later(job.clone(), Arc::downgrade(&program)));
+                    return Ok(program);
+                }
+                // Winch lacks some proposals, such as garbage collection and exceptions. Cranelift has the last word on an image.
+                Err(error) => tracing::debug!(digest = job.digest, error, "no quick code"),
+            }
         }
-        Ok(program)
+        let admission =
+            self.admit(step(job.footprint.optimised), &entry.delay).await.map_err(|error| error.to_string())?;
+        self.run(admission, timed(Self::optimised_program)).await
     }
 
     /// Replaces a program's quick code. After a failure the quick code stays in use.
     async fn optimise_later(self: Arc<Self>, job: Job, program: Weak<Program>) {
         tokio::time::sleep(HEAD_START).await;
         let digest = job.digest.clone();
-        let replaced = self.run(&self.background, job.cost, move |this| {
+        if let Err(error) = self.replace_code(job, program).await {
+            tracing::warn!(digest, error, "cannot optimise an image; its pods keep the quick code");
+        }
+    }
+
+    async fn replace_code(self: &Arc<Self>, job: Job, program: Weak<Program>) -> Result<(), String> {
+        let step = Step { queue: &self.background, cost: job.cost, memory: job.footprint.optimised, delay: None };
+        // No container waits for this step.
+        let unobserved = watch::Sender::new(None);
+        let admission = loop {
+            if program.strong_count() == 0 {
+                return Ok(());
+            }
+            if let Ok(admitted) = tokio::time::timeout(UNUSED_CHECK, self.admit(step, &unobserved)).await {
+                break admitted.map_err(|error| error.to_string())?;
+            }
+        };
+        let replace = move |this: &Self| {
             let Some(program) = program.upgrade() else { return Ok(()) };
             let compiled = this.optimise(&job, BACKGROUND)?;
             program.replace(Code::link(job.flavor, &compiled)?);
             Ok(())
-        });
-        if let Err(error) = replaced.await {
-            tracing::warn!(digest, error, "cannot optimise an image; its pods keep the quick code");
-        }
+        };
+        self.run(admission, replace).await
     }
 
     /// Reads an image and looks for its kept code. A waiting job holds no contents: the compilation reads them again.
@@ -274,7 +363,8 @@ impl Compiler {
             Some(cache) => MachineCode::cached(cache, &flavor, &key).and_then(|code| code.load(&flavor.engine).ok()),
             None => self.files.load(&flavor, &key),
         };
-        Ok((Job { digest, key, flavor, calls, cost: code_size(&bytes), imports }, kept))
+        let footprint = Footprint::of(&bytes, machine_code::threads_for(&bytes));
+        Ok((Job { digest, key, flavor, calls, cost: code_size(&bytes), footprint, imports }, kept))
     }
 
     /// The program to compile, and the key of its code. Runtimes with other formats may share the kept code.
@@ -338,6 +428,37 @@ impl Compiler {
         self.kept().programs.retain(|(kept, _), _| kept != digest);
         self.files.remove(digest);
     }
+}
+
+/// Reports each kind of delay of an image as it begins. It ends, with the reason, only if memory is still short after [`MEMORY_WAIT`].
+async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> String {
+    let mut delays = entry.delay.subscribe();
+    let mut reported = None;
+    let mut deadline = None;
+    loop {
+        let delay = *delays.borrow_and_update();
+        if let Some(delay) = delay {
+            // The free memory changes with each measurement, which is no news.
+            let kind = Some(std::mem::discriminant(&delay));
+            if std::mem::replace(&mut reported, kind) != kind {
+                on_delay(delay);
+            }
+        }
+        // The entry holds the sender, so the channel stays open.
+        let changed = delays.changed();
+        if let Some(Delay::Memory { needed, free }) = delay {
+            let deadline = *deadline.get_or_insert_with(|| tokio::time::Instant::now() + MEMORY_WAIT);
+            if tokio::time::timeout_at(deadline, changed).await.is_err() {
+                return format!("waiting for memory to compile it: {}; the node tries again", shortage(needed, free));
+            }
+        } else {
+            let _ = changed.await;
+        }
+    }
+}
+
+fn shortage(needed: u64, free: u64) -> String {
+    format!("it needs about {} MiB, and the node can spare {} MiB now", needed.div_ceil(1 << 20), free >> 20)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The memory of guests: a sum for each container's instances, one for each pod, and one for the node.
 
+mod compilations;
 mod node;
 
 use std::fmt;
@@ -9,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use coracle_runtime::{Limits, check_memory_limit};
 use wasmtime::{GcHeapOutOfMemory, ResourceLimiter};
 
+pub(crate) use self::compilations::{NeverFits, Reservation};
 pub use self::node::NodeMemory;
 
 /// The most linear memories of one instance. Each reserves 4 GiB of address space, however small it is.

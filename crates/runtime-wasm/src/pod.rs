@@ -246,14 +246,14 @@ impl PodWorker {
         account: &mut Account,
     ) -> Result<Arc<Program>, String> {
         let (compiler, interfaces) = (&self.shared.compiler, self.shared.compiler.interfaces());
-        let on_slow = || {
+        let on_delay = |delay| {
             // A compilation takes no virtual time, and a seed must repeat its run whether or not the code was kept.
             if self.shared.inline.is_none() {
-                let message = compiler.waiting_message(&spec.image, image.size);
+                let message = compiler.waiting_message(&spec.image, image.size, delay);
                 self.tell(RuntimeEvent::Compiling { id: spec.id.clone(), message });
             }
         };
-        let program = compiler.program(image, metering, on_slow).await;
+        let program = compiler.program(image, metering, on_delay).await;
         let program = program.map_err(|error| format!("image {:?}: {error}", spec.image))?;
         let restricted: Vec<String> =
             program.imports.iter().filter(|name| interfaces.is_restricted(name)).cloned().collect();

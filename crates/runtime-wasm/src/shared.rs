@@ -167,7 +167,7 @@ impl Shared {
         let shared = Arc::clone(self);
         self.io.spawn(async move {
             // What is wrong with the image is told when a container is created from it.
-            let _ = shared.compiler.program(&image, shared.slicing.metering(), || ()).await;
+            let _ = shared.compiler.program(&image, shared.slicing.metering(), |_| ()).await;
         });
     }
 

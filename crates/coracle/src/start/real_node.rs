@@ -68,7 +68,9 @@ pub(super) async fn join(
     #[cfg(feature = "wasm")]
     let (placement, memory) = match options.clock {
         ClusterClock::System => {
-            let memory = process.images.guest_memory.get_or_init(|| Arc::new(NodeMemory::new(memory_max)));
+            let threshold = config.eviction.of(coracle_node::Signal::Memory, config.capacity.memory);
+            let new = || Arc::new(NodeMemory::new(memory_max).with_eviction_threshold(threshold));
+            let memory = process.images.guest_memory.get_or_init(new);
             (Placement::Threads, Arc::clone(memory))
         }
         ClusterClock::Virtual => {

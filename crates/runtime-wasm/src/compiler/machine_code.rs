@@ -27,14 +27,12 @@ pub(super) struct MachineCode(Vec<u8>);
 impl MachineCode {
     /// Compiles an image on threads of this niceness.
     pub(super) fn compile(flavor: &Flavor, image: &[u8], niceness: i32) -> Result<Self, String> {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let compile = || {
             // An engine keeps its compiler's buffers, at the size of the largest function, for as long as it lives.
             let engine = Engine::new(&flavor.compiling)?;
             if is_component(image) { engine.precompile_component(image) } else { engine.precompile_module(image) }
         };
-        let threads = cores.min(1 + image.len() / BYTES_A_THREAD);
-        let mut code = on_own_threads(threads, niceness, compile)?.map_err(not_wasm)?;
+        let mut code = on_own_threads(threads_for(image), niceness, compile)?.map_err(not_wasm)?;
         let checksum = digest(&SHA256, &code);
         code.reserve_exact(SHA256_OUTPUT_LEN);
         code.extend_from_slice(checksum.as_ref());
@@ -93,6 +91,12 @@ fn is_undamaged(code: impl Read, length: u64) -> io::Result<bool> {
     let mut expected = [0; SHA256_OUTPUT_LEN];
     code.into_inner().read_exact(&mut expected)?;
     Ok(found.finish().as_ref() == expected)
+}
+
+/// How many threads compile an image.
+pub(super) fn threads_for(image: &[u8]) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    cores.min(1 + image.len() / BYTES_A_THREAD)
 }
 
 /// wasmtime's own check passes code of another patch release, which may lack a fix of the compiler.

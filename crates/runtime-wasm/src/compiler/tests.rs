@@ -33,7 +33,7 @@ async fn a_small_image_does_not_wait_for_large_ones() {
     let compiler = compiler(&dir);
     let _taken = (compiler.large.enter(LARGE), compiler.background.enter(LARGE));
     let small = image(&compiler, 10, "");
-    let program = compiler.program(&small, Metering::Off, || panic!("it is small")).await.unwrap();
+    let program = compiler.program(&small, Metering::Off, |_| panic!("it is small")).await.unwrap();
     assert!(is_optimised(&compiler, &program));
 }
 
@@ -45,9 +45,13 @@ async fn a_large_image_has_quick_code_first_and_optimised_code_from_then_on() {
     // A large Go program has a table of this size.
     let table = "(table 50000 funcref)";
     let (large, was_slow) = (image(&compiler, LARGE, table), Cell::new(false));
-    let program = compiler.program(&large, Metering::Off, || was_slow.set(true)).await.unwrap();
+    let program = compiler.program(&large, Metering::Off, |_| was_slow.set(true)).await.unwrap();
     assert!(was_slow.get() && !is_optimised(&compiler, &program));
-    assert!(compiler.waiting_message("next", 2_000_000).contains("(2.0 MB) to machine code; an image of 0.5 MB took "));
+    assert!(
+        compiler
+            .waiting_message("next", 2_000_000, Delay::Compiling)
+            .contains("(2.0 MB) to machine code; an image of 0.5 MB took ")
+    );
     let optimised = async {
         let mut looks = tokio::time::interval(Duration::from_millis(10));
         while !is_optimised(&compiler, &program) {
@@ -56,8 +60,36 @@ async fn a_large_image_has_quick_code_first_and_optimised_code_from_then_on() {
     };
     tokio::time::timeout(Duration::from_mins(1), optimised).await.expect("the code is optimised");
     let large = image(&restarted, LARGE, table);
-    let program = restarted.program(&large, Metering::Off, || panic!("its code is kept")).await.unwrap();
+    let program = restarted.program(&large, Metering::Off, |_| panic!("its code is kept")).await.unwrap();
     assert!(is_optimised(&restarted, &program));
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_containers_of_an_image_give_up_their_wait_for_memory_together_and_may_try_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let compiler = compiler(&dir);
+    let small = image(&compiler, 10, "");
+    compiler.memory.follow_machine(1 << 30, 0, 0);
+    let started = tokio::time::Instant::now();
+    let create = || compiler.program(&small, Metering::Off, |delay| assert_ne!(delay, Delay::Compiling));
+    for refusal in futures_util::future::join_all([create(), create(), create()]).await {
+        assert!(refusal.is_err_and(|why| why.contains("the node can spare 0 MiB now")));
+    }
+    assert!(started.elapsed() < 2 * MEMORY_WAIT);
+    compiler.memory.follow_machine(1 << 30, 1 << 29, 0);
+    assert!(create().await.is_ok());
+}
+
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn a_program_keeps_its_quick_code_on_a_machine_that_is_too_small_to_optimise_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let compiler = compiler(&dir);
+    let (job, _) = compiler.read(Engines::flavor, image(&compiler, LARGE, "").digest, Metering::Off).unwrap();
+    let program = compiler.quick_program(&job).unwrap();
+    compiler.memory.follow_machine(job.footprint.optimised, job.footprint.optimised, 0);
+    Arc::clone(&compiler).optimise_later(job, Arc::downgrade(&program)).await;
+    assert!(!is_optimised(&compiler, &program));
 }
 
 #[tokio::test]
@@ -65,7 +97,7 @@ async fn cranelift_compiles_a_large_image_that_winch_refuses() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
     let large = image(&compiler, LARGE, "(func $again return_call $again)");
-    let program = compiler.program(&large, Metering::Off, || ()).await.unwrap();
+    let program = compiler.program(&large, Metering::Off, |_| ()).await.unwrap();
     assert!(is_optimised(&compiler, &program));
 }
 
@@ -80,7 +112,7 @@ async fn under_virtual_time_winch_compiles_what_it_can_and_a_limit_of_fuel_takes
         (&beyond_winch, Metering::Virtual, Engines::flavor),
         (&plain, Metering::On, Engines::flavor),
     ] {
-        let program = compiler.program(image, metering, || ()).await.unwrap();
+        let program = compiler.program(image, metering, |_| ()).await.unwrap();
         assert!(Arc::ptr_eq(&program.code().flavor, &engine(&compiler.engines, metering, Calls::Single).unwrap()));
     }
 }
@@ -118,7 +150,7 @@ async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
         let compiler =
             Arc::new(Compiler::new(None, Arc::new(ImageStore::open(None, None).unwrap()), engines, &options));
         let (large, was_slow) = (image(&compiler, LARGE, ""), Cell::new(false));
-        compiler.program(&large, Metering::On, || was_slow.set(true)).await.unwrap();
+        compiler.program(&large, Metering::On, |_| was_slow.set(true)).await.unwrap();
         // Other runtimes may still have the image.
         compiler.forget(&large.digest);
         was_slow.get()
@@ -151,8 +183,8 @@ async fn kept_code_of_a_program_does_not_serve_a_runtime_that_converts_it() {
     let dir = tempfile::tempdir().unwrap();
     let (plain, mut converting) = (compiler(&dir), compiler(&dir));
     Arc::get_mut(&mut converting).unwrap().formats.push(Arc::new(Breaking));
-    assert!(plain.program(&image(&plain, 10, ""), Metering::On, || ()).await.is_ok());
-    assert!(converting.program(&image(&converting, 10, ""), Metering::On, || ()).await.is_err());
+    assert!(plain.program(&image(&plain, 10, ""), Metering::On, |_| ()).await.is_ok());
+    assert!(converting.program(&image(&converting, 10, ""), Metering::On, |_| ()).await.is_err());
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use super::compilations::CompileMemory;
 use super::{MemoryAccount, MemoryExceeded, reserve};
 
 /// The memory that guests leave free when the machine runs short, and at most a sixteenth of the machine's.
@@ -22,12 +23,28 @@ pub struct NodeMemory {
     pub(super) used: AtomicU64,
     /// The accounts of containers that can be killed. The lock also keeps two shortages from choosing victims at once.
     killable: Mutex<Vec<Weak<MemoryAccount>>>,
+    /// The available bytes below which the node evicts pods.
+    eviction_threshold: u64,
+    pub(crate) compilations: CompileMemory,
 }
 
 impl NodeMemory {
     /// No memory in use, and at most `limit` bytes.
     pub fn new(limit: u64) -> Self {
-        Self { most: limit, limit: AtomicU64::new(limit), used: AtomicU64::new(0), killable: Mutex::default() }
+        Self {
+            most: limit,
+            limit: AtomicU64::new(limit),
+            used: AtomicU64::new(0),
+            killable: Mutex::default(),
+            eviction_threshold: 0,
+            compilations: CompileMemory::new(),
+        }
+    }
+
+    /// Makes compilations leave this many bytes available, so that they cause no eviction. The default is 0.
+    #[must_use]
+    pub fn with_eviction_threshold(self, bytes: u64) -> Self {
+        Self { eviction_threshold: bytes, ..self }
     }
 
     /// The bytes that guests can still get.
@@ -36,13 +53,22 @@ impl NodeMemory {
     }
 
     /// Lowers the limit while the process or other programs leave less room, and kills guests beyond the new limit.
+    /// From the first call on, a compilation starts only if it fits into the room that the guests leave.
     ///
     /// The arguments are bytes: the machine's memory, its available part, and the resident memory of this process.
     pub fn follow_machine(&self, capacity: u64, available: u64, resident: u64) {
         // Guests may not have touched their pages yet, so the difference is only a lower bound of the process's own memory.
         let at_least = resident.saturating_sub(self.used.load(Ordering::Relaxed));
-        let own = at_least.max(resident.min(OWN_BYTES).min(capacity / 8));
-        let room = available.saturating_add(resident - own).saturating_sub(FREE_BYTES.min(capacity / 16));
+        let own_when_idle = resident.min(OWN_BYTES).min(capacity / 8);
+        let own = at_least.max(own_when_idle);
+        let kept_free = FREE_BYTES.min(capacity / 16);
+        let room = available.saturating_add(resident - own).saturating_sub(kept_free);
+        let room_when_idle = capacity.saturating_sub(own_when_idle + kept_free);
+        let unused = room.saturating_sub(self.used.load(Ordering::Relaxed));
+        self.compilations.measured(
+            room_when_idle.saturating_sub(self.eviction_threshold),
+            unused.saturating_sub(self.eviction_threshold),
+        );
         self.limit.store(self.most.min(room), Ordering::Relaxed);
         if self.used.load(Ordering::Relaxed) > self.limit() {
             self.make_room(None, 0);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use coracle_runtime::RuntimeCommand;
+use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 
 use crate::support::{POD, World, filler, spec};

@@ -1,0 +1,119 @@
+//! The memory that a process can spare for compilations, and their reservations of it.
+//!
+//! The compiler allocates on the process's own heap, where nothing can stop it. So it starts only when its estimate fits.
+
+use tokio::sync::watch;
+
+/// Admits the compilations of all nodes of a process. It admits everything until the machine is measured.
+#[derive(Debug)]
+pub(crate) struct CompileMemory(watch::Sender<Room>);
+
+/// All amounts are bytes.
+#[derive(Clone, Copy, Debug)]
+struct Room {
+    /// What a compilation could get if no guest and no other program held memory.
+    most: u64,
+    /// What was left at the last measurement.
+    free: u64,
+    /// The estimates of the running compilations. What they have allocated already counts twice, which errs on the safe side.
+    reserved: u64,
+}
+
+impl Room {
+    fn fits(&self, bytes: u64) -> bool {
+        bytes <= self.free.saturating_sub(self.reserved)
+    }
+}
+
+/// A compilation that cannot fit, even on an idle node.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "compiling it needs about {} MiB of memory, and this node can give it at most {} MiB; \
+     run it on a node with more memory, or make the program smaller",
+    .needed.div_ceil(1 << 20),
+    .most >> 20
+)]
+pub(crate) struct NeverFits {
+    needed: u64,
+    most: u64,
+}
+
+/// The memory of one running compilation, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    room: watch::Sender<Room>,
+    bytes: u64,
+}
+
+impl CompileMemory {
+    pub(super) fn new() -> Self {
+        Self(watch::Sender::new(Room { most: u64::MAX, free: u64::MAX, reserved: 0 }))
+    }
+
+    /// Takes a measurement: the bytes that a compilation could get on an idle node, and those that it can get now.
+    pub(super) fn measured(&self, most: u64, free: u64) {
+        self.0.send_modify(|room| *room = Room { most, free, ..*room });
+    }
+
+    /// Reserves bytes if they are free now.
+    pub(crate) fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
+        let mut fits = false;
+        self.0.send_if_modified(|room| {
+            fits = room.fits(bytes);
+            if fits {
+                room.reserved += bytes;
+            }
+            // Less room wakes nobody.
+            false
+        });
+        fits.then(|| Reservation { room: self.0.clone(), bytes })
+    }
+
+    /// Waits until the bytes are free, without reserving them. Calls `on_wait` with the free bytes if it has to wait.
+    pub(crate) async fn wait_for(&self, bytes: u64, on_wait: impl Fn(u64)) -> Result<(), NeverFits> {
+        let mut changes = self.0.subscribe();
+        loop {
+            let room = *changes.borrow_and_update();
+            if room.fits(bytes) {
+                return Ok(());
+            }
+            if bytes > room.most {
+                return Err(NeverFits { needed: bytes, most: room.most });
+            }
+            on_wait(room.free.saturating_sub(room.reserved));
+            // `self` holds the sender, so the channel stays open.
+            let _ = changes.changed().await;
+        }
+    }
+}
+
+impl Reservation {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.room.send_modify(|room| room.reserved -= self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_second_compilation_waits_until_the_first_has_given_its_memory_back() {
+        let memory = CompileMemory::new();
+        memory.measured(100, 80);
+        let first = memory.try_reserve(50).unwrap();
+        let mut second = Box::pin(memory.wait_for(50, |free| assert_eq!(free, 30)));
+        assert!(memory.try_reserve(50).is_none() && (&mut second).now_or_never().is_none());
+        assert!(memory.try_reserve(30).is_some(), "a small one goes ahead");
+        drop(first);
+        assert!(matches!(second.now_or_never(), Some(Ok(()))));
+    }
+}
