@@ -7,6 +7,8 @@ use crate::tests;
 
 tests! {
     a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory: [Cgroups],
+    a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile: [Cgroups],
+    an_import_does_not_make_the_node_look_at_all_its_other_images: [],
     a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so: [],
     a_changed_file_that_is_run_again_leaves_only_the_last_revisions: [],
 }
@@ -69,6 +71,38 @@ fn a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory() {
     let status = &cluster.get(&format!("{PODS}/modest"))["status"];
     assert_eq!((&status["phase"], &status["containerStatuses"][0]["restartCount"]), (&json!("Running"), &json!(0)));
     assert_eq!(cluster.has_ended(), None);
+}
+
+fn a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile() {
+    let cgroup = MemoryCgroup::new(256 << 20).expect("the test's requirements are met");
+    let mut cluster = Cluster::elsewhere();
+    let listen = format!("{}:0", cluster.ip());
+    cluster.run_program(cgroup.around(&program(cluster.directory())), &["up", "--name", "small", "--listen", &listen]);
+    // The binary has only 200 kB, but the compiler needs several kilobytes for each function.
+    cluster.import("many", &format!(r#"(module (func (export "_start")) {})"#, "(func)".repeat(50_000)));
+    cluster.apply(&pod("many", "many:latest", &json!({})));
+    cluster.wait("the pod says what it lacks", &format!("{PODS}/many"), |pod| {
+        let message = &pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"];
+        message.as_str().is_some_and(|message| message.contains("run it on a node with more memory"))
+    });
+
+    cluster.import("idle", &Guest::new().sleep(AN_HOUR).wat());
+    cluster.apply(&pod("idle", "idle", &json!({})));
+    until_running(&cluster, "idle");
+    assert_eq!(cluster.has_ended(), None);
+}
+
+/// Those comparisons kept dozens of threads busy, and the heap of each grew with the number of images.
+fn an_import_does_not_make_the_node_look_at_all_its_other_images() {
+    const IMPORTS: u32 = 30;
+    let cluster = Cluster::up();
+    for number in 0..IMPORTS {
+        cluster.import(&format!("tiny-{number}"), &Guest::new().exit(number).wat());
+    }
+    let metrics = cluster.http().get("/metrics").text;
+    let line = metrics.lines().find(|line| line.starts_with("workqueue_adds_total") && line.contains("image-copies"));
+    let count = line.and_then(|line| line.rsplit(' ').next()?.parse::<u32>().ok());
+    assert!(count.is_some_and(|count| count <= 5 * IMPORTS), "{line:?}");
 }
 
 fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so() {

@@ -5,7 +5,7 @@
 
 pub(crate) mod store;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
@@ -60,8 +60,9 @@ struct Node {
     directory: Option<PathBuf>,
     /// Tells the node's agent that the image of a canonical name has changed.
     wake: Box<dyn Fn(String) + Send + Sync>,
-    /// Signals that the stores may have an imported image that the list lacks.
-    unlisted: Notify,
+    /// The canonical names of new imports, which the list may lack. Only these are compared with it, not all images of the node.
+    unlisted: Mutex<BTreeSet<String>>,
+    has_unlisted: Notify,
     fetches: Semaphore,
 }
 
@@ -81,8 +82,7 @@ impl ImageNodes {
         wake: Box<dyn Fn(String) + Send + Sync>,
     ) {
         let (directory, fetches) = (directory.map(Path::to_owned), Semaphore::new(FETCHES_MAX));
-        let added = Node { stores, directory, wake, unlisted: Notify::new(), fetches };
-        added.unlisted.notify_one();
+        let added = Node { stores, directory, wake, unlisted: Mutex::default(), has_unlisted: Notify::new(), fetches };
         self.nodes.write().unwrap_or_else(PoisonError::into_inner).insert(node.to_owned(), Arc::new(added));
     }
 
@@ -95,7 +95,8 @@ impl ImageNodes {
         let Ok(name) = canonical_image_name(name) else { return };
         for node in self.nodes.read().unwrap_or_else(PoisonError::into_inner).values() {
             (node.wake)(name.clone());
-            node.unlisted.notify_one();
+            node.unlisted.lock().unwrap_or_else(PoisonError::into_inner).insert(name.clone());
+            node.has_unlisted.notify_one();
         }
     }
 
@@ -131,12 +132,16 @@ fn listed(view: &View, name: &str) -> Option<ClusterImage> {
 impl Copies {
     /// Runs the controller of this member's node until the member stops.
     pub(crate) async fn run(self, reconciler: Reconciler) {
-        let unlisted = stream::unfold(self.nodes.get(&self.link.node).ok(), |node| async move {
+        let node = self.nodes.get(&self.link.node).ok();
+        // The stores may have got images while the member was down.
+        let stored = stream::iter(node.clone()).then(|node| async move { stream::iter(imported_of(&node).await) });
+        let unlisted = stream::unfold(node, |node| async move {
             let node = node?;
-            node.unlisted.notified().await;
-            Some((stream::iter(imported_of(&node).await), Some(node)))
+            node.has_unlisted.notified().await;
+            let names = std::mem::take(&mut *node.unlisted.lock().unwrap_or_else(PoisonError::into_inner));
+            Some((stream::iter(names), Some(node)))
         });
-        let keys = unlisted.flatten().map(|name| ClusterImage::key(&name));
+        let keys = stored.flatten().chain(unlisted.flatten()).map(|name| ClusterImage::key(&name));
         reconciler.run(ImageCopies::new(self.link.node.clone()), keys, |call| self.call(call)).await;
     }
 

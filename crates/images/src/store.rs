@@ -257,10 +257,12 @@ impl ImageStore {
 
     /// Makes a name point at an image.
     fn point(&self, inner: &mut Inner, key: String, image: Image) -> Result<(), Error> {
-        let mut index = inner.index.clone();
-        let replaced = index.insert(key, image);
-        self.write_index(&index)?;
-        inner.index = index;
+        let replaced = inner.index.insert(key.clone(), image);
+        if let Err(error) = self.write_index(&inner.index) {
+            inner.index.remove(&key);
+            inner.index.extend(replaced.map(|replaced| (key, replaced)));
+            return Err(error);
+        }
         if let Some(replaced) = replaced {
             self.collect(inner, &replaced);
         }
@@ -269,10 +271,11 @@ impl ImageStore {
 
     /// Removes a name, and the contents if no other name has them.
     fn unpoint(&self, inner: &mut Inner, key: &str) -> Result<Option<Image>, Error> {
-        let mut index = inner.index.clone();
-        let Some(removed) = index.remove(key) else { return Ok(None) };
-        self.write_index(&index)?;
-        inner.index = index;
+        let Some(removed) = inner.index.remove(key) else { return Ok(None) };
+        if let Err(error) = self.write_index(&inner.index) {
+            inner.index.insert(key.to_owned(), removed);
+            return Err(error);
+        }
         self.collect(inner, &removed);
         Ok(Some(removed))
     }
@@ -401,8 +404,15 @@ impl ImageStore {
     fn write_index(&self, index: &BTreeMap<String, Image>) -> Result<(), Error> {
         let Some(dir) = &self.dir else { return Ok(()) };
         let path = dir.join("index.json");
-        let text = serde_json::to_vec_pretty(index).map_err(|source| Error::Index { path: path.clone(), source })?;
-        coracle_disk::write_file(&path, &text).map_err(Error::io("write", path))
+        // In pieces: a buffer that is a little larger at each import would fit no freed block, and the heap would keep growing.
+        let write = || {
+            let mut file = coracle_disk::NewFile::begin(&path)?;
+            let mut writer = std::io::BufWriter::new(file.file());
+            serde_json::to_writer_pretty(&mut writer, index)?;
+            writer.into_inner()?;
+            file.finish()
+        };
+        write().map_err(Error::io("write", &path))
     }
 
     /// Removes an image's contents and files, if no name points at them. A failed removal only wastes space.
@@ -514,6 +524,7 @@ mod tests {
         let store = ImageStore::open(Some(dir.path().into()), None).unwrap();
         fs::create_dir(dir.path().join("index.json")).unwrap();
         assert!(store.import("web", MODULE).is_err());
+        assert!(store.list().is_empty());
         assert_eq!(fs::read_dir(dir.path().join("blobs")).unwrap().count(), 0);
     }
 

@@ -102,7 +102,8 @@ impl Shared {
         let mut known = self.imports.lock().unwrap_or_else(PoisonError::into_inner);
         let builtin = self.builtin_names.iter().filter_map(|name| Some((name.clone(), self.images.find(name)?)));
         let images: Vec<(String, Image)> = builtin.chain(self.images.named()).collect();
-        known.retain(|digest, _| images.iter().any(|(_, image)| image.digest == *digest));
+        let digests: BTreeSet<&String> = images.iter().map(|(_, image)| &image.digest).collect();
+        known.retain(|digest, _| digests.contains(digest));
         let is_of_a_host = |name: &String| {
             label(name).is_some() && (!offers::is_well_known(name) || self.compiler.interfaces().is_of_host(name))
         };
