@@ -230,6 +230,10 @@ impl NodeAgent {
             WatchEvent::Bookmark(_) => return,
         };
         if *resource == PODS {
+            // Someone's write has succeeded. It may be the one that marks a pod as unready, which then waits for the Node.
+            if context.shared.is_unready {
+                self.node.retry_now();
+            }
             self.pods.watch(&object, deleted, &mut context);
             self.something_happened(now);
         } else if *resource == NODES {
