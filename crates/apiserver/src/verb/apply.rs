@@ -9,7 +9,6 @@ use serde_json::Value;
 use crate::answer::Shape;
 use crate::context::Context;
 use crate::decode::{not_yaml, unreadable, with_kind};
-use crate::error;
 use crate::managed_fields::{Change, Converter};
 use crate::request::options::WriteOptions;
 use crate::step::Step;
@@ -40,7 +39,9 @@ pub(crate) fn apply(context: &mut Context<'_>, options: &WriteOptions) -> Result
     check_names(context, &value)?;
     match old {
         Some(old) => update::propose(context, value, old, options, Change::Apply, Shape::Object),
-        None if context.path.subresource.is_empty() => create(context, value, options),
+        None if context.path.subresource.is_empty() => {
+            create::instead_of_update(context, value, options, Change::Apply)
+        }
         None => Err(Status::not_found(&context.resource.published(), &context.path.name)),
     }
 }
@@ -73,18 +74,6 @@ fn refusal(request: &Request, error: ApplyError) -> Status {
     let ApplyError::Misfits { misfits, .. } = &error else { return error.into() };
     let field = misfits.first().map(|misfit| misfit.path().to_owned()).unwrap_or_default();
     Stage::Schema.mark(request, error.into(), &field)
-}
-
-fn create(context: &mut Context<'_>, mut value: Value, options: &WriteOptions) -> Result<Step, Status> {
-    let key = context.key();
-    let metadata = metadata_of(&mut value);
-    if let Some(uid) = metadata.get("uid").and_then(Value::as_str).filter(|uid| !uid.is_empty()) {
-        return Err(error::uid_mismatch(&key, uid, ""));
-    }
-    if create::states_version(&value) {
-        return Err(Status::modified(&context.resource.published(), &key.name));
-    }
-    create::propose(context, value, options, Change::Apply)
 }
 
 pub(crate) fn body(request: &Request) -> Result<Value, Status> {

@@ -50,6 +50,22 @@ pub(crate) fn check_name(context: &Context<'_>, value: &Value) -> Result<(), Sta
     }))
 }
 
+/// Creates the object of a PUT or an apply that found none. As in Kubernetes, a stated uid is a precondition, and a stated
+/// `resourceVersion` is not.
+pub(crate) fn instead_of_update(
+    context: &mut Context<'_>,
+    mut value: Value,
+    options: &WriteOptions,
+    change: managed_fields::Change,
+) -> Result<Step, Status> {
+    let metadata = metadata_of(&mut value);
+    if let Some(uid) = metadata.get("uid").and_then(Value::as_str).filter(|uid| !uid.is_empty()) {
+        return Err(error::uid_mismatch(&context.key(), uid, ""));
+    }
+    metadata.remove("resourceVersion");
+    propose(context, value, options, change)
+}
+
 /// Proposes a new object; `change` says how its fields are recorded as managed.
 pub(crate) fn propose(
     context: &mut Context<'_>,

@@ -29,20 +29,11 @@ pub(crate) fn update(context: &mut Context<'_>) -> Result<Step, Status> {
     let key = context.key();
     let Some(old) = &context.object(&key)? else {
         if context.resource.create_on_update && context.path.subresource.is_empty() {
-            return create_instead(context, value, &options);
+            return create::instead_of_update(context, value, &options, managed_fields::Change::Update);
         }
         return Err(Status::not_found(&context.resource.published(), &key.name));
     };
     propose(context, value, old, &options, managed_fields::Change::Update, Shape::Object)
-}
-
-fn create_instead(context: &mut Context<'_>, mut value: Value, options: &WriteOptions) -> Result<Step, Status> {
-    let metadata = metadata_of(&mut value);
-    if let Some(uid) = metadata.get("uid").and_then(Value::as_str).filter(|uid| !uid.is_empty()) {
-        return Err(error::uid_mismatch(&context.key(), uid, ""));
-    }
-    metadata.remove("resourceVersion");
-    create::propose(context, value, options, managed_fields::Change::Update)
 }
 
 /// Proposes a change of `old` to `value`; both are whole objects. An unchanged object causes no write.

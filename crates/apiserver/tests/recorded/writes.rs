@@ -50,6 +50,22 @@ fn version_zero_states_no_version() {
 }
 
 #[test]
+fn an_apply_creates_an_object_whatever_version_it_states() {
+    let mut server = Server::new();
+    let mut apply = |query: &str| {
+        let map =
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "resourceVersion": "999999"}});
+        let patch = request(Method::Patch, &format!("{MAPS}/m?fieldManager=m{query}"));
+        server.response(patch.content_type("application/apply-patch+yaml").json(map))
+    };
+    assert_eq!(apply("&dryRun=All").status, 201);
+    let created = apply("");
+    assert_eq!(created.status, 201);
+    assert_ne!(created.value()["metadata"]["resourceVersion"], "999999");
+    assert_eq!(apply("").status, 409, "the version is a precondition once the object exists");
+}
+
+#[test]
 fn no_patch_without_a_version_takes_a_held_lease() {
     let mut server = Server::new();
     let (path, held) = (format!("{LEASES}/l"), json!({"holderIdentity": "a"}));
