@@ -103,6 +103,30 @@ fn a_host_port_on_all_addresses_conflicts_with_the_same_port_on_one() {
 }
 
 #[test]
+fn the_scheduler_and_the_node_agree_on_the_host_ports_that_a_pod_takes() {
+    let port =
+        |address, protocol| json!([{"containerPort": 80, "hostPort": 80, "hostIP": address, "protocol": protocol}]);
+    let main = |ports| spec(json!({}), json!({"ports": ports}));
+    let init = |restart_policy: Option<&str>| {
+        let init = json!({"name": "init", "image": "v1", "restartPolicy": restart_policy, "ports": port("", "TCP")});
+        spec(json!({"initContainers": [init]}), json!({}))
+    };
+    for (case, rival, is_placed) in [
+        ("a sidecar", init(Some("Always")), false),
+        ("an init container that ends", init(None), true),
+        ("another protocol", main(port("", "SCTP")), true),
+        ("all addresses of IPv6", main(port("::", "TCP")), false),
+    ] {
+        // Only a fake node accepts host ports in a simulation.
+        let mut c = TestCluster::members(1).nodes(0).fake_nodes(1).seed(1).build();
+        pod(&mut c, "holder", &main(port("192.0.2.1", "TCP")));
+        pod(&mut c, "rival", &rival);
+        assert_ne!(c.get("pod/rival").unwrap()["status"]["phase"], "Failed", "{case}");
+        assert_eq!(condition(&c, "pod/rival", "PodScheduled")["status"] == "True", is_placed, "{case}");
+    }
+}
+
+#[test]
 fn running_pods_that_own_each_other_go_when_one_is_deleted_in_the_foreground() {
     let mut c = cluster();
     let circle = [("a", "c"), ("b", "a"), ("c", "b")];

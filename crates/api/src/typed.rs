@@ -95,7 +95,7 @@ mod predicates;
 mod tests;
 
 pub use builtin::*;
-pub use predicates::{AnyObject, READY, SERVICE_NAME_LABEL};
+pub use predicates::{AnyObject, HostPort, PortProtocol, READY, SERVICE_NAME_LABEL};
 
 /// The value of a field such as `minReadySeconds`. A negative number counts as zero.
 pub fn seconds(number: i64) -> Duration {

@@ -5,16 +5,13 @@
 //! Source of the rules and texts: the kubelet's `predicateAdmitHandler` and its lifecycle handlers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use coracle_api::selector::RequiredNodes;
 use coracle_api::taint::{Taint, tolerations_of};
-use coracle_api::typed::{PodSpec, Sysctl};
+use coracle_api::typed::{HostPort, PodSpec, Sysctl};
 use coracle_api::{Uid, pod};
-use coracle_runtime::HostPort;
 
 use crate::pod_spec::PodView;
-use crate::pod_worker::host_ports;
 use crate::{NodeConfig, Signal, reasons, size};
 
 /// The reason of a resize that even an empty node could not give.
@@ -35,8 +32,8 @@ type Amounts = BTreeMap<String, i64>;
 /// The total requests of a node's pods. A running total avoids summing ten thousand pods for each new one.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    /// The pod that holds each host port, by number, UDP and address.
-    ports: BTreeMap<(u16, bool, Option<IpAddr>), Uid>,
+    /// The pod that holds each host port.
+    ports: BTreeMap<HostPort, Uid>,
     pods: BTreeMap<Uid, Amounts>,
     used: Amounts,
     /// Whether a pod gave room back since the agent last tried the deferred resizes.
@@ -50,17 +47,16 @@ impl Ledger {
             let own = requests(pod.spec());
             combine(&mut self.used, own.clone(), i64::saturating_add);
             self.pods.insert(pod.uid.clone(), own);
-            for port in host_ports(pod) {
-                self.ports.insert((port.host_port, port.udp, port.address), pod.uid.clone());
+            for port in pod.spec().host_ports() {
+                self.ports.insert(port, pod.uid.clone());
             }
         }
     }
 
-    /// A port without an address is open on all of them.
     fn is_taken(&self, port: &HostPort) -> bool {
-        let from = self.ports.range((port.host_port, port.udp, None)..).map(|(taken, _)| *taken);
-        from.take_while(|(number, udp, _)| (*number, *udp) == (port.host_port, port.udp))
-            .any(|(.., address)| address.zip(port.address).is_none_or(|(taken, wanted)| taken == wanted))
+        let first = HostPort { address: None, container_port: 0, ..*port };
+        let from_first = self.ports.range(first..).map(|(taken, _)| taken);
+        from_first.take_while(|taken| taken.number == port.number).any(|taken| taken.conflicts_with(port))
     }
 
     /// A pod takes up none any more.
@@ -122,7 +118,7 @@ pub(crate) fn check(
         let message = "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
         return Err(Rejection { reason: "NodeAffinity", message: message.into() });
     }
-    if host_ports(pod).iter().any(|port| others.is_taken(port)) {
+    if spec.host_ports().any(|port| others.is_taken(&port)) {
         let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
         return Err(Rejection { reason: "NodePorts", message: message.into() });
     }

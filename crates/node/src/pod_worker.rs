@@ -33,7 +33,6 @@ use crate::{ContainerCheckpoint, PodCheckpoint, storage, volume};
 use report::Report;
 use resize::Resize;
 use restart_all::RestartAll;
-pub(crate) use setup::host_ports;
 use setup::{Sandbox, VolumeState};
 use tokens::Tokens;
 

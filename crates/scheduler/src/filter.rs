@@ -61,7 +61,7 @@ fn has_free_ports(pod: &PodInfo, node: &Node) -> bool {
             .pods
             .values()
             .flat_map(|other| &other.host_ports)
-            .any(|taken| pod.host_ports.iter().any(|port| port.conflicts(taken)))
+            .any(|taken| pod.host_ports.iter().any(|port| port.conflicts_with(taken)))
 }
 
 fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<Refusal> {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use coracle_api::selector::{NodeTerm, RequiredNodes};
 use coracle_api::taint::Toleration;
-use coracle_api::typed::{Container, ContainerPort, NodeSelector, NodeSelectorTerm, Pod, PodAffinity, PodSpec};
+use coracle_api::typed::{HostPort, NodeSelector, NodeSelectorTerm, Pod, PodAffinity};
 use coracle_api::{Fields, Object, ObjectKey, Uid, storage};
 use coracle_base::Timestamp;
 use coracle_store::NameKey;
@@ -24,23 +24,6 @@ pub(crate) struct PodKey(NameKey, Arc<str>);
 impl PodKey {
     pub(crate) fn of(key: &ObjectKey) -> Self {
         Self(NameKey::of(&key.name), Arc::clone(&key.namespace))
-    }
-}
-
-/// A port of the node that a pod takes.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct HostPort {
-    port: i64,
-    protocol: String,
-    ip: String,
-}
-
-impl HostPort {
-    pub(crate) fn conflicts(&self, other: &Self) -> bool {
-        let any = |ip: &str| ip.is_empty() || ip == "0.0.0.0";
-        self.port == other.port
-            && self.protocol == other.protocol
-            && (any(&self.ip) || any(&other.ip) || self.ip == other.ip)
     }
 }
 
@@ -148,7 +131,6 @@ const SPEC: Fields = Fields::Only(&[
     ("initContainers", CONTAINERS),
     ("ephemeralContainers", CONTAINERS),
     ("affinity", Fields::All),
-    ("hostNetwork", Fields::All),
     ("nodeName", Fields::All),
     ("nodeSelector", Fields::All),
     ("overhead", Fields::All),
@@ -204,7 +186,7 @@ impl PodInfo {
             scheduler_name: spec.scheduler_name().to_owned(),
             requests,
             weights: weights_of(spec),
-            host_ports: host_ports(spec),
+            host_ports: spec.host_ports().collect(),
             images: spec.init_containers().chain(spec.containers()).map(|one| one.image().to_owned()).collect(),
             tolerations: spec.tolerations().collect(),
             required_nodes: RequiredNodes::of(spec),
@@ -267,14 +249,4 @@ fn only_node(required: NodeSelector<'_>) -> Option<String> {
     let [term] = required.node_selector_terms().json() else { return None };
     let field = NodeSelectorTerm(term).match_fields().next().filter(|field| field.values().len() == 1)?;
     field.values().next().filter(|_| field.key() == "metadata.name" && field.operator() == "In").map(str::to_owned)
-}
-
-fn host_ports(spec: PodSpec<'_>) -> Vec<HostPort> {
-    let host_port = |port: ContainerPort<'_>| {
-        let number =
-            if port.host_port() == 0 && spec.host_network() { port.container_port() } else { port.host_port() };
-        let protocol = if port.protocol().is_empty() { "TCP" } else { port.protocol() };
-        (number > 0).then(|| HostPort { port: number, protocol: protocol.to_owned(), ip: port.host_ip().to_owned() })
-    };
-    spec.containers().flat_map(Container::ports).filter_map(host_port).collect()
 }

@@ -1,10 +1,12 @@
 //! The questions that several crates ask of pods, nodes and other objects. Each has its one answer here.
 
+use std::net::IpAddr;
+
 use serde_json::Value;
 
 use super::{
-    Condition, Container, ContainerStatus, Endpoint, FromJson, Job, List, Node, ObjectMeta, Pod, PodSpec, PodStatus,
-    Service, ServicePort,
+    Condition, Container, ContainerPort, ContainerStatus, Endpoint, FromJson, Job, List, Node, ObjectMeta, Pod,
+    PodSpec, PodStatus, Service, ServicePort,
 };
 use crate::pod;
 
@@ -109,6 +111,60 @@ impl<'a> PodSpec<'a> {
     /// The containers that run side by side: the main containers, then the sidecars.
     pub fn main_and_sidecar_containers(self) -> impl Iterator<Item = Container<'a>> {
         self.containers().chain(self.init_containers().filter(|container| container.is_sidecar()))
+    }
+
+    /// The ports of its node that the pod takes: those of the sidecars, then those of the main containers.
+    ///
+    /// As in Kubernetes, an init container that runs to its end takes none. With `hostNetwork`, the API server has already
+    /// defaulted each `hostPort` to its `containerPort`.
+    pub fn host_ports(self) -> impl Iterator<Item = HostPort> {
+        let sidecars = self.init_containers().filter(|container| container.is_sidecar());
+        sidecars.chain(self.containers()).flat_map(Container::ports).filter_map(HostPort::of)
+    }
+}
+
+/// The protocol of a container's port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PortProtocol {
+    /// TCP, the default.
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP, which no node forwards.
+    Sctp,
+}
+
+/// A port of a node that a pod takes. Ports sort by number, then by protocol, so those that may conflict are neighbours.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HostPort {
+    /// The port of the node; never 0.
+    pub number: u16,
+    /// The protocol.
+    pub protocol: PortProtocol,
+    /// The node's address that the port is opened on; `None` stands for all of them.
+    pub address: Option<IpAddr>,
+    /// The port of the pod that it leads to.
+    pub container_port: u16,
+}
+
+impl HostPort {
+    fn of(port: ContainerPort<'_>) -> Option<Self> {
+        Some(Self {
+            number: u16::try_from(port.host_port()).ok().filter(|number| *number > 0)?,
+            protocol: match port.protocol() {
+                "UDP" => PortProtocol::Udp,
+                "SCTP" => PortProtocol::Sctp,
+                _ => PortProtocol::Tcp,
+            },
+            address: port.host_ip().parse().ok().filter(|address: &IpAddr| !address.is_unspecified()),
+            container_port: u16::try_from(port.container_port()).ok()?,
+        })
+    }
+
+    /// Whether one node cannot open both ports.
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        let share_an_address = self.address.is_none() || other.address.is_none() || self.address == other.address;
+        self.number == other.number && self.protocol == other.protocol && share_an_address
     }
 }
 

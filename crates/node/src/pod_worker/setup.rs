@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::typed::{ContainerPort, PodStatus};
+use coracle_api::typed::{PodStatus, PortProtocol};
 use coracle_base::{Backoff, Instant};
 use coracle_runtime::{HostPort, Namespaces, RuntimeCommand, RuntimeKind, Sandbox as SandboxSpec, VolumeSource};
 
@@ -331,16 +331,14 @@ fn namespaces(pod: &PodView) -> Namespaces {
     }
 }
 
-/// The ports of the node that the pod's containers ask for.
-pub(crate) fn host_ports(pod: &PodView) -> Vec<HostPort> {
-    let ports = pod.containers().flat_map(|(_, container)| container.ports());
-    let host_port = |port: ContainerPort<'_>| {
-        Some(HostPort {
-            address: port.host_ip().parse().ok().filter(|a: &IpAddr| !a.is_unspecified()),
-            host_port: u16::try_from(port.host_port()).ok().filter(|port| *port > 0)?,
-            port: u16::try_from(port.container_port()).ok()?,
-            udp: port.protocol() == "UDP",
-        })
-    };
-    ports.filter_map(host_port).collect()
+/// The ports of the node that the runtime opens for the pod.
+fn host_ports(pod: &PodView) -> Vec<HostPort> {
+    let forwarded = pod.spec().host_ports().filter(|port| port.protocol != PortProtocol::Sctp);
+    let opened = forwarded.map(|port| HostPort {
+        address: port.address,
+        host_port: port.number,
+        port: port.container_port,
+        udp: port.protocol == PortProtocol::Udp,
+    });
+    opened.collect()
 }
