@@ -27,6 +27,7 @@ mod object;
 pub mod openapi;
 pub mod outgoing;
 pub mod patch;
+pub mod pem;
 pub mod percent;
 pub mod pod;
 pub mod protobuf;

@@ -120,7 +120,11 @@ fn accept<'a>(definition: &'a Definition, taken: &mut BTreeSet<Name<'a>>, now: T
         }
     } else {
         set("NamesAccepted", "True", "NoConflicts", "no conflicts found");
-        set("Established", "True", "InitialNamesAccepted", "the initial names have been accepted");
+        if definition.waits_for_ca_bundle() {
+            set("Established", "False", "InvalidCABundle", "The conversion webhook CABundle is invalid");
+        } else {
+            set("Established", "True", "InitialNamesAccepted", "the initial names have been accepted");
+        }
     }
     if let Some((status, reason, message)) = approval(definition) {
         set(APPROVAL, status, reason, &message);

@@ -14,11 +14,13 @@ use sha2::{Digest as _, Sha256};
 use super::{Resource, Subresource};
 use crate::Fields::{All, Only};
 use crate::json::list;
+use crate::pem::CaBundleError;
 use crate::schema::Schema;
-use crate::{Fields, GroupResource, GroupVersion, Gvk, Object};
+use crate::{Fields, GroupResource, GroupVersion, Gvk, Object, pem};
 
 const VERSION: Fields = Only(&[("name", All), ("served", All), ("storage", All), ("subresources", All)]);
 const HEAD: Fields = Only(&[("spec", Only(&[("names", All), ("scope", All), ("versions", VERSION)])), ("status", All)]);
+const CONVERSION: Fields = Only(&[("spec", Only(&[("conversion", All)]))]);
 
 /// The verbs of a custom resource, in the order in which Kubernetes announces them.
 const VERBS: [&str; 8] = ["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
@@ -60,6 +62,15 @@ impl Definition {
     pub fn needs_approval(group: &str) -> bool {
         let mut labels = group.rsplit('.');
         matches!((labels.next(), labels.next()), (Some("io"), Some("k8s" | "kubernetes")))
+    }
+
+    /// Checks the `caBundle` of the conversion webhook in a CRD's JSON.
+    ///
+    /// # Errors
+    ///
+    /// When the CRD has a bundle without a certificate.
+    pub fn check_ca_bundle(crd: &Value) -> Result<(), CaBundleError> {
+        pem::check_ca_bundle(&crd["spec"]["conversion"]["webhook"]["clientConfig"]["caBundle"])
     }
 
     pub(super) fn of(object: &Arc<Object>) -> Self {
@@ -121,11 +132,17 @@ impl Definition {
         list(&self.status["conditions"]).iter().any(|found| found["type"] == name && found["status"] == "True")
     }
 
-    /// Whether the definition is established under all the names of its `spec`.
+    /// Whether the CRD has all the names of its `spec`, and is established or only [waits for a CA](Self::waits_for_ca_bundle).
     pub fn is_accepted(&self) -> bool {
         self.names == self.status["acceptedNames"]
             && self.has_condition("NamesAccepted")
-            && self.has_condition("Established")
+            && (self.has_condition("Established") || self.waits_for_ca_bundle())
+    }
+
+    /// Whether an invalid `caBundle` keeps the CRD from being established. Many manifests have a placeholder there, which an
+    /// injector replaces later. A CRD that is established stays so.
+    pub fn waits_for_ca_bundle(&self) -> bool {
+        !self.has_condition("Established") && Self::check_ca_bundle(&self.object.fields(CONVERSION)).is_err()
     }
 
     /// The message about a name of the current `spec` that another definition has.

@@ -89,6 +89,44 @@ async fn post(cluster: &Cluster, target: &str, body: &str) -> (u16, String) {
     send(cluster, http::Request::post(format!("/coracle/v1/{target}")), body).await
 }
 
+/// A self-signed certificate.
+const CA: &str = "-----BEGIN CERTIFICATE-----
+MIIBMDCB46ADAgECAhQuPBZp0Va6J/nYnNggTkYlgdW8VjAFBgMrZXAwDTELMAkG
+A1UEAwwCY2EwIBcNMjYxMjI5MjIwNDQxWhgPMjEyNjEyMDUyMjA0NDFaMA0xCzAJ
+BgNVBAMMAmNhMCowBQYDK2VwAyEAVtoV/bskHoXSaf9MPl+n/DdfmFs5m6a/Tdcy
+GiLDJKqjUzBRMB0GA1UdDgQWBBTHbdIxPAcgfcaHlQbAgy/eh7+6eDAfBgNVHSME
+GDAWgBTHbdIxPAcgfcaHlQbAgy/eh7+6eDAPBgNVHRMBAf8EBTADAQH/MAUGAytl
+cANBAMJC9DmmVHG7Mv6eElV+N02AB6C2+qa7y7FZp8P8qsRGe1mZgTRSyf2HKKMn
+vpyYema9QsX9/erh0FnviDfSCwI=
+-----END CERTIFICATE-----";
+
+#[tokio::test(start_paused = true)]
+async fn a_crd_waits_for_a_valid_ca_bundle_and_then_keeps_it() {
+    let cluster = cluster().await;
+    let with_bundle = |bundle: &str| {
+        let bundle = json!(k8s_openapi::ByteString(bundle.into()));
+        let config = format!("{{caBundle: {bundle}, service: {{name: operator, namespace: default}}}}");
+        let webhook = format!("{{conversionReviewVersions: [v1], clientConfig: {config}}}");
+        format!("{DEFINITION}  conversion: {{strategy: Webhook, webhook: {webhook}}}")
+    };
+    let established = async || cluster.wait_for("crd/boats.example.com", "Established", MINUTE).await;
+    let placeholders = ["\n", "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n"];
+    for placeholder in placeholders {
+        cluster.apply(&with_bundle(placeholder)).await.unwrap();
+        let error = established().await.unwrap_err().to_string();
+        assert!(error.contains("The conversion webhook CABundle is invalid"), "{error}");
+    }
+
+    cluster.apply(&with_bundle(CA)).await.unwrap();
+    established().await.unwrap();
+    for placeholder in placeholders {
+        let error = cluster.apply(&with_bundle(placeholder)).await.unwrap_err().to_string();
+        assert!(error.contains("unable to load root certificates"), "{error}");
+    }
+    // Without a bundle, the machine's CAs apply.
+    cluster.apply(&with_bundle("")).await.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn one_post_applies_a_file_in_order_and_another_deletes_it() {
     let cluster = cluster().await;

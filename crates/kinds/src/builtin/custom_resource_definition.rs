@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use coracle_api::json::{default, default_zero, include, items, object_mut, present_mut, text};
 use coracle_api::registry::Definition;
+use coracle_api::typed::AnyObject;
 use coracle_api::{Fields, Registry, Status};
 use coracle_base::Now;
 use serde_json::{Value, json};
@@ -92,6 +93,7 @@ impl Strategy for DefinitionStrategy {
         check_spec(spec, old.map_or(&Value::Null, |old| &old["spec"]), causes);
         if let Some(old) = old {
             check_immutable(object, old, causes);
+            check_ca_bundle(object, old, causes);
         }
         check_stored_versions(object, causes);
         check_approval(object, causes);
@@ -230,12 +232,26 @@ fn check_conversion(conversion: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
+fn is_established(object: &Value) -> bool {
+    AnyObject(object).conditions().of_type("Established").is_true()
+}
+
+/// An update may not break the conversion of a CRD that works. Any other CRD may have a placeholder for its CA.
+fn check_ca_bundle(object: &Value, old: &Value, causes: &mut Causes) {
+    if let Err(error) = Definition::check_ca_bundle(object)
+        && is_established(old)
+        && Definition::check_ca_bundle(old).is_ok()
+    {
+        let bundle = text(&object["spec"]["conversion"]["webhook"]["clientConfig"], "caBundle");
+        let path = FieldPath::new("spec.conversion.webhookClientConfig.caBundle");
+        causes.invalid(&path, bundle, format!("unable to load root certificates: {error}"));
+    }
+}
+
 /// Scope and kind may change until the definition is established, so that a user can resolve a conflict of names.
 fn check_immutable(object: &Value, old: &Value, causes: &mut Causes) {
-    let mut conditions = items(&old["status"], "conditions").iter();
-    let established = conditions.any(|condition| condition["type"] == "Established" && condition["status"] == "True");
     let paths = ["spec.scope", "spec.names.kind", "spec.group", "spec.names.plural"];
-    for path in &paths[if established { 0 } else { 2 }..] {
+    for path in &paths[if is_established(old) { 0 } else { 2 }..] {
         let [is, was] = [object, old].map(|one| coracle_api::json::at(one, path));
         causes.immutable(&FieldPath::new(path), is, was);
     }

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use coracle_api::Status;
 use coracle_api::json::{items, items_mut, restore, set, text};
+use coracle_api::pem::{self, Block};
 use coracle_api::resources::CERTIFICATE_SIGNING_REQUESTS;
 use coracle_base::{Now, human_duration};
 use serde_json::{Value, json};
@@ -136,9 +135,9 @@ impl Strategy for SigningRequestStrategy {
         }
         check_right(context, "sign", old)?;
         let Some(x509) = context.x509 else { return Ok(()) };
-        pem_blocks(&status["certificate"])
+        pem::blocks(&status["certificate"])
             .iter()
-            .try_for_each(|(_, der)| (x509.check_certificate)(der))
+            .try_for_each(|block| (x509.check_certificate)(&block.der))
             .map_err(|why| invalid(old, "status.certificate", "<certificate data>", &why))
     }
 
@@ -189,20 +188,9 @@ fn invalid(request: &Value, path: &str, value: &str, why: &str) -> Status {
     Status::invalid(GROUP, "CertificateSigningRequest", text(&request["metadata"], "name"), vec![cause])
 }
 
-/// The label and the content of each PEM block in a field of bytes.
-fn pem_blocks(bytes: &Value) -> Vec<(String, Vec<u8>)> {
-    let decoded = BASE64_STANDARD.decode(bytes.as_str().unwrap_or_default()).unwrap_or_default();
-    let block = |block: &str| {
-        let (label, rest) = block.split_once("-----")?;
-        let (body, _) = rest.split_once(&format!("-----END {label}-----"))?;
-        Some((label.to_owned(), BASE64_STANDARD.decode(body.split_whitespace().collect::<String>()).ok()?))
-    };
-    String::from_utf8_lossy(&decoded).split("-----BEGIN ").skip(1).filter_map(block).collect()
-}
-
 /// The DER in `spec.request` of a CertificateSigningRequest. A signer must read it with this function, to sign the bytes that were checked.
 pub fn request_der(request: &Value) -> Option<Vec<u8>> {
-    let (label, der) = pem_blocks(&request["spec"]["request"]).into_iter().next()?;
+    let Block { label, der } = pem::blocks(&request["spec"]["request"]).into_iter().next()?;
     (label == "CERTIFICATE REQUEST").then_some(der)
 }
 
@@ -254,12 +242,12 @@ fn check_status(status: &Value, old: &Value, path: &FieldPath, causes: &mut Caus
     if text(status, "certificate") == text(old, "certificate") {
         return;
     }
-    let (blocks, at) = (pem_blocks(&status["certificate"]), path.child("certificate"));
+    let (blocks, at) = (pem::blocks(&status["certificate"]), path.child("certificate"));
     if !text(old, "certificate").is_empty() {
         causes.forbidden(&at, "updates may not modify existing certificate content");
     } else if blocks.is_empty() {
         causes.invalid(&at, "<certificate data>", "must contain at least one CERTIFICATE PEM block");
-    } else if let Some((label, _)) = blocks.iter().find(|(label, _)| label != "CERTIFICATE") {
+    } else if let Some(Block { label, .. }) = blocks.iter().find(|block| block.label != "CERTIFICATE") {
         causes.invalid(&at, "<certificate data>", format!("only CERTIFICATE PEM blocks are allowed, found {label:?}"));
     }
 }
