@@ -7,7 +7,8 @@ use bollard::container::{AttachContainerResults, LogOutput};
 use bollard::exec::{StartExecOptions, StartExecResults};
 use bollard::models::ExecConfig;
 use bollard::query_parameters::{
-    AttachContainerOptionsBuilder, ResizeContainerTTYOptions, ResizeExecOptions, WaitContainerOptions,
+    AttachContainerOptionsBuilder, InspectContainerOptions, ResizeContainerTTYOptions, ResizeExecOptions,
+    WaitContainerOptions,
 };
 use coracle_runtime::{
     ByteReader, ByteWriter, ContainerId, OpenError, Resize, Session, SessionExit, SessionKind, SessionSpec,
@@ -50,9 +51,11 @@ pub(crate) async fn open(shared: &Arc<Shared>, spec: SessionSpec) -> Result<Sess
 fn running(shared: &Shared, spec: &SessionSpec) -> Result<(ContainerId, Tracked), OpenError> {
     let all = shared.of_pod(&spec.pod).into_iter();
     let found = all.filter(|(id, tracked)| id.container == spec.container && tracked.state == State::Running);
-    found
-        .max_by_key(|(id, _)| id.instance)
-        .ok_or_else(|| OpenError(format!("container {:?} is not running", spec.container)))
+    found.max_by_key(|(id, _)| id.instance).ok_or_else(|| not_running(spec))
+}
+
+fn not_running(spec: &SessionSpec) -> OpenError {
+    OpenError(format!("container {:?} is not running", spec.container))
 }
 
 fn failed(error: bollard::errors::Error) -> OpenError {
@@ -113,6 +116,12 @@ async fn attach(docker: &Docker, tracked: &Tracked, spec: &SessionSpec) -> Resul
         .build();
     let AttachContainerResults { output, input } =
         docker.attach_container(&tracked.docker, Some(options)).await.map_err(failed)?;
+    // The node learns of an exit later than the Engine. The Engine attaches to an exited container too, and keeps those streams
+    // open for a next start that never comes. A container that still runs after the attach closes them when it exits.
+    let inspected = docker.inspect_container(&tracked.docker, None::<InspectContainerOptions>).await.map_err(failed)?;
+    if inspected.state.and_then(|state| state.running) != Some(true) {
+        return Err(not_running(spec));
+    }
     let terminal = Terminal::Container(tracked.docker.clone());
     let mut session = join(docker, spec, output, input, terminal, &mut None);
     let (client, id) = (docker.clone(), tracked.docker.clone());
@@ -186,4 +195,37 @@ fn resize(docker: &Docker, terminal: Terminal) -> Resize {
         // A full queue has a newer size behind it soon.
         let _ = sender.try_send(size);
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake_engine::FakeEngine;
+
+    /// Attaches to a container that the node still takes for running, and that is in this state on the Engine.
+    async fn attach_to(state: &'static str) -> Result<Session, OpenError> {
+        let engine = FakeEngine::new(move |request| match request.split('?').next().unwrap() {
+            "POST /containers/main/attach" => (101, Vec::new()),
+            "GET /containers/main/json" => (200, format!(r#"{{"State":{state}}}"#).into_bytes()),
+            _ => (404, br#"{"message":"not found"}"#.to_vec()),
+        });
+        let tracked = Tracked::new("main".into(), State::Running, "SIGTERM".into());
+        let spec = SessionSpec {
+            pod: "uid".into(),
+            container: "main".into(),
+            kind: SessionKind::Attach,
+            stdin: false,
+            stdout: true,
+            stderr: true,
+            tty: false,
+        };
+        attach(&engine.client().await, &tracked, &spec).await
+    }
+
+    #[tokio::test]
+    async fn an_attach_to_a_container_that_has_just_exited_is_refused() {
+        attach_to(r#"{"Running":true}"#).await.unwrap();
+        let refusal = attach_to(r#"{"Running":false}"#).await.unwrap_err();
+        assert_eq!(refusal.0, r#"container "main" is not running"#);
+    }
 }

@@ -28,6 +28,8 @@ pub(crate) struct Outputs {
     /// Whether the container's streams are a terminal, which has one output.
     pub(crate) terminal: bool,
     any: AtomicBool,
+    /// Whether the container has exited. It is read and written under the lock of `attached`.
+    has_ended: AtomicBool,
     attached: Mutex<Vec<(LogStream, Flow)>>,
 }
 
@@ -39,6 +41,10 @@ impl Outputs {
     /// Another client reads one of the outputs from now on.
     pub(crate) fn add(&self, stream: LogStream, flow: Flow) {
         let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
+        // The container may have exited since the client found it running.
+        if self.has_ended.load(Ordering::Relaxed) {
+            return flow.end();
+        }
         if attached.len() >= ATTACHED_MAX {
             attached.remove(0).1.end();
         }
@@ -59,7 +65,9 @@ impl Outputs {
 
     /// The container has written its last.
     pub(crate) fn end(&self) {
-        self.attached.lock().unwrap_or_else(PoisonError::into_inner).drain(..).for_each(|(_, flow)| flow.end());
+        let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
+        self.has_ended.store(true, Ordering::Relaxed);
+        attached.drain(..).for_each(|(_, flow)| flow.end());
     }
 }
 
@@ -181,5 +189,25 @@ impl AsyncWrite for Log {
 
     fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::io::AsyncReadExt as _;
+    use tokio_util::compat::FuturesAsyncReadCompatExt as _;
+
+    use super::*;
+    use crate::flow::FromGuest;
+
+    #[test]
+    fn a_client_that_attaches_just_after_the_exit_reads_the_end_of_the_output() {
+        let outputs = Outputs::new(false);
+        outputs.end();
+        let flow = Flow::default();
+        outputs.add(LogStream::Stdout, flow.clone());
+        let read = FromGuest(flow).compat().read(&mut [0; 1]).now_or_never();
+        assert_eq!(read.map(Result::unwrap), Some(0));
     }
 }
