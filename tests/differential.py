@@ -3,7 +3,7 @@
 
 It generates definitions, CEL rules, custom objects, and sequences of writes by two managers. It compares the codes and the stored objects.
 It needs root, and `etcd`, `kube-apiserver`, `kubectl` and `openssl` on the path. All servers run in a network namespace without a route out.
-It fails on each difference that KNOWN does not list, and prints the smallest example of its kind.
+It fails on each difference that neither KNOWN nor RARE lists, and prints the smallest example of its kind.
 """
 
 import base64
@@ -38,7 +38,7 @@ KNOWN = {
         "both drop an applied null in a field of no type, but Kubernetes validates the object before, and Coracle the one that clients read",
     r'^apply: Kubernetes 200, Coracle 422.*Kubernetes: \{"content": \{\}.*Coracle: .*null': "Kubernetes removes a spec that an applied null empties; Coracle refuses",
     r"Coracle: .*boundary value must be of type integer": "Coracle refuses each integer whose bound is a fraction; Kubernetes takes some, such as a map's values",
-    r'^definition: Kubernetes 201.*"type": "object", "format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
+    r'^definition: Kubernetes 201.*"type": "object", [^{}]*"format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
     r"Kubernetes 422, Coracle 20.*Kubernetes: [^\n]*\d\dt\d\d[^\n]*cannot parse": "Kubernetes stores a date-time in lower case, and then its rules cannot read it",
     r'other owners.*"items": \{"type": "array"[^\n]*"x-kubernetes-list-type": "set".*Kubernetes: [^\n]*"owners": \{\}': "Kubernetes drops all managers of an object with some sets of lists",
 }
@@ -206,6 +206,161 @@ def stored(answer):
     return {"content": {name: answer[name] for name in ["spec"] if name in answer}, "generation": metadata.get("generation"), "owners": owners}
 
 
+# `spec` is the schema and `sent` the value of a write. `real`, `ours` and `before` are whole answers.
+Difference = collections.namedtuple("Difference", "title spec sent before real ours")
+ABSENT = object()
+
+
+def child(node, key):
+    """The schema of a field, or of an item if `key` is a number."""
+    found = node.get("items") if isinstance(key, int) else node.get("properties", {}).get(key, node.get("additionalProperties"))
+    return found if isinstance(found, dict) else {}
+
+
+def below(value, key):
+    if isinstance(value, list):
+        return value[key] if isinstance(key, int) and key < len(value) else ABSENT
+    return value.get(key, ABSENT) if isinstance(value, dict) else ABSENT
+
+
+def defaulted(node, value):
+    if isinstance(value, list):
+        return [defaulted(child(node, 0), item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    defaults = {key: field["default"] for key, field in node.get("properties", {}).items() if "default" in field}
+    return {key: defaulted(child(node, key), field) for key, field in (defaults | value).items()}
+
+
+def is_empty(node, value):
+    return value in ([], defaulted(node, {}))
+
+
+def places(node, sent, before, real, ours):
+    """These five at each place where the stored values differ. A map that has only defaults counts as one value."""
+    if isinstance(real, dict) and isinstance(ours, dict) and not is_empty(node, ours):
+        keys = real.keys() | ours.keys()
+    elif isinstance(real, list) and isinstance(ours, list) and len(real) == len(ours):
+        keys = range(len(ours))
+    else:
+        return [(node, sent, before, real, ours)] if real != ours else []
+    return [place for key in keys for place in places(child(node, key), *(below(value, key) for value in (sent, before, real, ours)))]
+
+
+def causes(refusal):
+    """At least one cause, so that a refusal without any is never explained."""
+    return refusal.get("details", {}).get("causes") or [{"field": "", "message": ""}]
+
+
+def applies_differ_only(difference, is_known):
+    if difference.title != "apply: other content" or not difference.before:
+        return False
+    values = (answer.get("spec", ABSENT) for answer in (difference.before, difference.real, difference.ours))
+    return all(is_known(*place) for place in places(difference.spec, difference.sent, *values))
+
+
+def is_emptied(node, before, ours):
+    """Whether an apply has emptied a map or a list that cannot be null. Kubernetes 1.34 then defaults it or drops it."""
+    return is_empty(node, ours) and isinstance(before, (dict, list)) and len(before) > 0 and not node.get("nullable")
+
+
+def emptied_map(difference):
+    def is_known(node, _sent, before, real, ours):
+        return is_emptied(node, before, ours) and real == defaulted(node, node.get("default", ABSENT))
+
+    return applies_differ_only(difference, is_known)
+
+
+def emptied_map_with_invalid_default(difference):
+    def is_known(cause):
+        node, before, ours = {"properties": {"spec": difference.spec}}, difference.before, difference.ours
+        for key in re.findall(r"\w+", cause.get("field", "")):
+            key = int(key) if key.isdigit() else key
+            node, before, ours = child(node, key), below(before, key), below(ours, key)
+            if "default" in node and is_emptied(node, before, ours):
+                return True
+        return False
+
+    return difference.title.startswith("apply: Kubernetes 422, Coracle 200") and all(map(is_known, causes(difference.real)))
+
+
+def applied_null(difference):
+    def has_only_null(value):
+        """Kubernetes also removes the parents that the object's removal leaves empty."""
+        return value is None or isinstance(value, dict) and len(value) > 0 and all(map(has_only_null, value.values()))
+
+    def is_known(_node, sent, before, real, ours):
+        return has_only_null(sent) and ours == sent and real is ABSENT and isinstance(before, dict) and len(before) > 0
+
+    return applies_differ_only(difference, is_known)
+
+
+def owned(fields, path=()):
+    """The paths in managed fields. A dot stands for its parent."""
+    if not fields:
+        return {path}
+    return set().union(*(owned(rest, path if key == "." else (*path, key)) for key, rest in fields.items()))
+
+
+def null_in_default(difference):
+    def is_known(path):
+        node, defaults = difference.spec, []
+        for step in path[2:]:  # after the manager and `spec`
+            defaults.append(node.get("default", ABSENT))
+            if step.startswith("f:"):
+                node, defaults = child(node, step[2:]), [below(default, step[2:]) for default in defaults]
+            else:
+                node, defaults = child(node, 0), [item for default in defaults if isinstance(default, list) for item in default]
+        return None in defaults
+
+    if not difference.title.endswith("other owners"):
+        return False
+    real, ours = (owned(stored(answer)["owners"]) for answer in (difference.real, difference.ours))
+    return ours < real and all(map(is_known, real - ours))
+
+
+def only_kubernetes_refuses(difference, is_known):
+    """`is_known` gets each cause's message, the schemas on the way to its field, and the steps between them."""
+    if not difference.title.startswith("definition: Kubernetes 422, Coracle 201"):
+        return False
+    for cause in causes(difference.real):
+        way, steps = [difference.spec], re.findall(r"\.(?:properties\[(\w+)\]|([\w-]+))", cause.get("field", "").partition("properties[spec]")[2])
+        for name, keyword in steps:
+            found = way[-1].get("properties", {}).get(name) if name else way[-1].get(keyword)
+            way.append(found if isinstance(found, dict) else {})
+        if not is_known(cause["message"], way, [keyword for _, keyword in steps]):
+            return False
+    return True
+
+
+def default_in_items(difference):
+    def is_known(_message, way, steps):
+        return any(node.get("type") == "object" and steps[at] == "items" and "default" in steps[at:] for at, node in enumerate(way[:-1]))
+
+    return only_kubernetes_refuses(difference, is_known)
+
+
+def costly_comparison(difference):
+    def is_known(message, way, _steps):
+        if not way[1:]:
+            return "estimated rule cost total for entire OpenAPIv3 schema exceeds budget" in message
+        is_rule = lambda node: node.get("type") == "string" and node.get(X + "validations") == [{"rule": "self == oldSelf"}]
+        return "cost" in message and any(map(is_rule, way)) and any(node.get("additionalProperties") is True for node in way)
+
+    return only_kubernetes_refuses(difference, is_known)
+
+
+# Differences for which a pattern would hide faults. Each function has to explain all that differs between the two answers.
+RARE = {
+    emptied_map: "an apply that empties a map or a list leaves its default or nothing in 1.34, but not in 1.36.0",
+    emptied_map_with_invalid_default: "1.34 gives an emptied map its default, and then refuses the apply if that default is invalid",
+    applied_null: "an applied null removes a nullable object with an unowned field in 1.34; Coracle keeps null",
+    null_in_default: "both drop a null in a map's default, but 1.34 records a manager for it",
+    default_in_items: "Kubernetes checks a default in the `items` of an object, which no value can get",
+    costly_comparison: "1.34 finds `self == oldSelf` too costly on a string below `additionalProperties: true`",
+}
+
+
 class Comparison:
     def __init__(self, servers):
         self.servers, self.codes, self.counts, self.examples = servers, collections.Counter(), collections.Counter(), {}
@@ -227,6 +382,9 @@ class Comparison:
         shown = {name: line for name, line in lines.items() if line and (what != "definition" or name == "input" or isinstance(line, str))}
         report = "\n  ".join([title] + [f"{name}: {json.dumps(line, ensure_ascii=False)}" for name, line in shown.items()])
         reason = next((reason for pattern, reason in KNOWN.items() if re.search(pattern, report, re.S)), None)
+        spec, sent = (context, None) if what == "definition" else (context[0], context[-1])
+        difference = Difference(title, spec, sent, last[0], real, ours)
+        reason = reason or next((reason for explains, reason in RARE.items() if explains(difference)), None)
         self.counts[reason or title] += 1
         if not reason:
             self.examples[title] = min(self.examples.get(title, report), report, key=len)
