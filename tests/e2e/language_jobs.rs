@@ -1,26 +1,32 @@
-//! Guests in C, Python and Go that run to their end: arguments, variables, files and exit codes.
+//! Guests in C, Python, Go and Rust that run to their end: arguments, variables, files, exit codes, and what `why` says about their crashes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, User, python_component};
+use crate::harness::{Cluster, Embedded, User, eventually, python_component, wasi3_service};
 use crate::tests;
 
 tests! {
     a_program_in_go_starts_in_a_writable_root: [Program("go")],
     a_program_in_c_is_a_pod: [Python("ziglang")],
     a_program_in_python_is_a_pod: [Python("componentize_py")],
+    why_quotes_a_panic_in_go: [Program("go")],
+    why_quotes_a_panic_in_rust: [WasmTargets],
+    why_quotes_a_panic_of_a_handler: [WasmTargets],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 const C: &str = r#"
+#undef NDEBUG
+#include <assert.h>
 #include <stdio.h>
 #include <stdlib.h>
 
 int main(int argc, char **argv) {
+    assert(getenv("WORD") != NULL);
     printf("C says %s to %s\n", getenv("WORD"), argv[1]);
     return argc == 2 ? 4 : 5;
 }
@@ -37,6 +43,29 @@ class Run(exports.Run):
         print("Python says", os.environ["WORD"], "to", sys.argv[1])
         for line in open("/etc/settings/greeting"):
             print(line.strip())
+"#;
+
+/// Its stack is longer than the part of a log that `why` shows, and the names in it look like errors.
+const GO: &str = r#"
+package main
+
+func handleError(depth int) {
+    if depth == 0 {
+        panic("DB_URL is not set")
+    }
+    handleError(depth - 1)
+}
+
+func main() {
+    handleError(20)
+}
+"#;
+
+const RUST: &str = r#"
+fn main() {
+    eprintln!("warning: failed to read the cache");
+    println!("{}", std::env::var("DB_URL").expect("DB_URL is not set"));
+}
 "#;
 
 #[track_caller]
@@ -83,6 +112,22 @@ fn run(cluster: &User, name: &str, phase: &str) -> Value {
     cluster.wait(&format!("{name} ends"), &format!("{PODS}/{name}"), |pod| pod["status"]["phase"] == phase)
 }
 
+/// Runs an imported image without variables, and returns what `coracle why` says about its crash.
+fn why_it_crashes(cluster: &User, name: &str) -> String {
+    cluster.create_pod("crash", &format!("test/{name}:v1"), json!({"restartPolicy": "Never"}));
+    cluster.wait("it crashes", &format!("{PODS}/crash"), |pod| pod["status"]["phase"] == "Failed");
+    cluster.coracle(&["why", "pod/crash"]).stdout
+}
+
+/// The cause has to end in `quote`, and the excerpt of the log has to show `logged`.
+#[track_caller]
+fn check_explanation(explanation: &str, quote: &str, logged: &str) {
+    let cause = explanation.lines().next().unwrap_or_default();
+    assert!(cause.ends_with(&format!("after it prints: {quote}")), "{explanation}");
+    let (_, log) = explanation.split_once("Last lines of container").expect("it shows the log");
+    assert!(log.contains(logged), "{explanation}");
+}
+
 fn cluster() -> Cluster {
     let cluster = Cluster::up();
     let settings = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"greeting": "good morning"}});
@@ -97,6 +142,8 @@ fn a_program_in_c_is_a_pod() {
     let pod = run(&cluster, "c", "Failed");
     assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"], 4);
     assert_eq!(cluster.logs("c"), "C says hello to you\n");
+    let assertion = r#"Assertion failed: getenv("WORD") != NULL (c.c: main: 8)"#;
+    check_explanation(&why_it_crashes(&cluster, "c"), assertion, assertion);
 }
 
 fn a_program_in_python_is_a_pod() {
@@ -112,6 +159,7 @@ fn a_program_in_python_is_a_pod() {
     python_component("job", &inputs, &cluster.path("python.wasm"), || build(cluster.directory(), &arguments));
     run(&cluster, "python", "Succeeded");
     assert_eq!(cluster.logs("python"), "Python says hello to you\ngood morning\n");
+    check_explanation(&why_it_crashes(&cluster, "python"), "KeyError: 'WORD'", "KeyError: 'WORD'");
 }
 
 fn a_program_in_go_starts_in_a_writable_root() {
@@ -120,4 +168,41 @@ fn a_program_in_go_starts_in_a_writable_root() {
     assert!(script.arg("go-job").arg(cluster.path("go.wasm")).status().expect("the script runs").success());
     run(&cluster, "go", "Succeeded");
     assert_eq!(cluster.logs("go"), "starting in /\n");
+}
+
+fn why_quotes_a_panic_in_go() {
+    let cluster = Cluster::up();
+    cluster.write("main.go", GO);
+    let mut go = Command::new("go");
+    go.args(["build", "-o", "go.wasm", "main.go"]).envs([("GOOS", "wasip1"), ("GOARCH", "wasm")]);
+    assert!(go.current_dir(cluster.directory()).status().expect("go runs").success());
+    cluster.coracle(&["image", "import", "test/go:v1", "go.wasm"]).ok();
+    check_explanation(&why_it_crashes(&cluster, "go"), "panic: DB_URL is not set", "panic: DB_URL is not set");
+}
+
+fn why_quotes_a_panic_in_rust() {
+    let cluster = Embedded::up();
+    cluster.write("main.rs", RUST);
+    let mut rustc = Command::new("rustc");
+    // The toolchain is the one of the working directory, so the source is named by its whole path.
+    rustc.args(["--target", "wasm32-wasip2"]).arg(cluster.path("main.rs")).arg("-o").arg(cluster.path("rust.wasm"));
+    rustc.arg(format!("--remap-path-prefix={}=src", cluster.directory().display()));
+    assert!(rustc.status().expect("rustc runs").success());
+    cluster.coracle(&["image", "import", "test/rust:v1", "rust.wasm"]).ok();
+    let quote = "DB_URL is not set: NotPresent (a panic at src/main.rs:4:44)";
+    check_explanation(&why_it_crashes(&cluster, "rust"), quote, "DB_URL is not set: NotPresent");
+}
+
+fn why_quotes_a_panic_of_a_handler() {
+    let cluster = Embedded::up();
+    std::fs::write(cluster.path("service.wasm"), wasi3_service()).expect("a file is written");
+    cluster.coracle(&["image", "import", "test/service:v1", "service.wasm"]).ok();
+    cluster.create_pod("web", "test/service:v1", json!({}));
+    cluster.until_ready("pod/web");
+    assert_eq!(cluster.http().get(&format!("{PODS}/web:8080/proxy/trap")).code, 500);
+    let cause = "The handler of container web fails after it prints: asked to (a panic at service.rs:";
+    eventually("`why` quotes the panic", || {
+        let explanation = cluster.coracle(&["why", "pod/web"]).stdout;
+        if explanation.starts_with(cause) { Ok(()) } else { Err(explanation) }
+    });
 }

@@ -33,6 +33,8 @@ pub(crate) const FAILED_PRE_STOP_HOOK: &str = "FailedPreStopHook";
 /// Coracle's own: a kubelet only logs that the API server refused an update of its Node.
 pub(crate) const FAILED_NODE_UPDATE: &str = "FailedNodeUpdate";
 pub(crate) const FREE_DISK_SPACE_FAILED: &str = "FreeDiskSpaceFailed";
+/// Coracle's own: a WebAssembly program trapped in a request or a call.
+pub(crate) const HANDLER_FAILED: &str = "HandlerFailed";
 pub(crate) const IMAGE_PULL_BACK_OFF: &str = "ImagePullBackOff";
 pub(crate) const INSPECT_FAILED: &str = "InspectFailed";
 pub(crate) const INVALID_IMAGE_NAME: &str = "InvalidImageName";

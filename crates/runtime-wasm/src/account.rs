@@ -27,6 +27,9 @@ const FUEL_INTERVAL_MAX: u64 = 10_000_000;
 const FUEL_INTERVAL_MIN: u64 = 10_000;
 /// Nanoseconds of CPU a second in a thousandth of a core.
 const NANOS_A_MILLI: u64 = 1_000_000;
+/// The least time between two reports of a container's traps. A node records a pod's Events at this rate in the long run, so more
+/// reports would displace the pod's other Events.
+const TRAP_REPORT_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The limits that the containers of one pod share.
 #[derive(Debug, Default)]
@@ -58,7 +61,9 @@ pub(crate) struct Account {
     /// What its container asks for, in thousandths of a core.
     pub(crate) weight: AtomicU64,
     pub(crate) requests: AtomicU64,
-    pub(crate) traps: AtomicU64,
+    traps: AtomicU64,
+    /// When the node was last told of a trap.
+    trap_reported_at: Mutex<Option<Instant>>,
 }
 
 impl Account {
@@ -83,9 +88,21 @@ impl Account {
             weight: AtomicU64::default(),
             requests: AtomicU64::default(),
             traps: AtomicU64::default(),
+            trap_reported_at: Mutex::default(),
         };
         account.set_cpu(limits, now);
         account
+    }
+
+    /// Counts an instance that failed in a request or a call. Returns whether the node should be told of this one.
+    pub(crate) fn count_trap(&self, now: Instant) -> bool {
+        self.traps.fetch_add(1, Ordering::Relaxed);
+        let mut reported_at = self.trap_reported_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = reported_at.is_none_or(|at| now.saturating_duration_since(at) >= TRAP_REPORT_INTERVAL);
+        if is_due {
+            *reported_at = Some(now);
+        }
+        is_due
     }
 
     /// Changes the CPU and memory of the container and its pod. A memory limit below the use is refused, and changes nothing.

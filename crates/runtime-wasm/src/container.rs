@@ -3,7 +3,9 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use coracle_runtime::{ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, Terminal as TerminalSpec};
+use coracle_runtime::{
+    ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, RuntimeEvent, Terminal as TerminalSpec,
+};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use wasmtime::Store;
 use wasmtime::component::Accessor;
@@ -201,6 +203,15 @@ impl Container {
         let stdin = GuestIn { flow: input.flow.clone(), terminal: self.environment.outputs.terminal };
         let environment = Environment { stdio: Stdio::Open(stdin), ..self.environment.clone() };
         environment.store(code, &self.account, shared)
+    }
+
+    /// Counts an instance that failed in a request or a call, and tells the node at a limited rate.
+    pub(crate) fn report_trap(&self, error: &wasmtime::Error) {
+        // Tokio's clock is the virtual one where the cluster has one.
+        if self.account.count_trap(tokio::time::Instant::now().into_std()) {
+            let message = exit::bounded(&error.root_cause().to_string());
+            self.environment.platform.host.event(RuntimeEvent::HandlerFailed { id: self.id().clone(), message });
+        }
     }
 
     pub(crate) fn stderr(&self, shared: &Shared) -> Log {

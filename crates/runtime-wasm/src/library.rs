@@ -211,11 +211,13 @@ impl Library {
             None => CallErrorKind::Invalid,
         };
         let is_trap = !matches!(kind, CallErrorKind::Invalid | CallErrorKind::ResultTooLarge);
-        container.account.traps.fetch_add(is_trap.into(), Ordering::Relaxed);
         // The cause comes first, because the bound may cut a long backtrace.
         let outer = error.chain().take(error.chain().count() - 1).map(|context| format!("\n{context}"));
         let message = exit::bounded(&std::iter::once(error.root_cause().to_string()).chain(outer).collect::<String>());
         container.environment.platform.log.line(&format!("a call failed: {message}"));
+        if is_trap {
+            container.report_trap(error);
+        }
         let fatal = match (memory, container.account.charge_fuel(0)) {
             (Some(cause), _) if !matches!(cause, MemoryExceeded::Call { .. }) => Some(exit::out_of_memory(cause)),
             (_, Err(exhausted)) => exit::over_a_limit(&exhausted.into()),

@@ -428,10 +428,10 @@ impl Service {
         }
     }
 
-    /// Notes how a request failed: in the log, and as the container's end if it was over a limit.
+    /// Notes how a request failed: in the log, in an Event, and as the container's end if it was over a limit.
     fn broken(&self, error: &wasmtime::Error) -> Response<WasiBody> {
-        self.container.account.traps.fetch_add(1, Ordering::Relaxed);
         self.container.stderr(&self.shared).line(&format!("a request failed: {}", exit::explanation(error)));
+        self.container.report_trap(error);
         if let Some(exit) = exit::over_a_limit(error) {
             self.fatal.send_replace(Some(exit));
         }

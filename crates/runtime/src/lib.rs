@@ -365,6 +365,13 @@ pub enum RuntimeEvent {
         /// A sentence for an Event, with the setting and the consequence.
         message: String,
     },
+    /// A guest failed in a request or a call, and its container runs on. A runtime limits the rate of these reports.
+    HandlerFailed {
+        /// Which instance.
+        id: ContainerId,
+        /// The trap or the other cause, for an Event. It has nothing from the container's log, which needs another permission.
+        message: String,
+    },
     /// A container was created, or why not.
     ContainerCreated {
         /// Which instance.

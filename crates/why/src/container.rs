@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::finding::{Finding, Weight};
 use crate::value::{Reported, counted, scope, target, word};
-use crate::{Log, Sight};
+use crate::{Log, Sight, crash};
 
 /// How many containers of one pod are examined.
 const EXAMINED_MAX: usize = 16;
@@ -28,6 +28,12 @@ const STARTING_FOR: Duration = Duration::from_secs(5);
 const PULL_ERRORS_MAX: usize = 4;
 /// The reason of the states and of the Event that the action `RestartAllContainers` causes.
 const RESTARTING_ALL: &str = "RestartingAllContainers";
+/// The reason of the Event about a guest that trapped in a request or a call.
+pub(crate) const HANDLER_FAILED: &str = "HandlerFailed";
+/// For this long that Event counts. A node repeats it after five minutes if the guest goes on trapping.
+const HANDLER_FAILURE_COUNTS_FOR: Duration = Duration::from_mins(10);
+/// The exit code of a guest that trapped.
+const TRAPPED: i64 = 134;
 
 /// The Events of a pod that are about one container.
 pub(crate) fn events_of<'a>(
@@ -50,6 +56,18 @@ pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: ContainerStatus<'_>)
         && sight.now.saturating_since(running) < lasted + RUN_SLACK
 }
 
+/// Whether an Event with the reason [`HANDLER_FAILED`] is new enough to count.
+pub(crate) fn still_counts(sight: &Sight<'_>, failure: Event<'_>) -> bool {
+    failure.last_timestamp().is_some_and(|at| sight.now.saturating_since(at) < HANDLER_FAILURE_COUNTS_FOR)
+}
+
+/// The Event about a recent trap in a request or a call of the container's running instance.
+fn handler_failure<'a>(sight: &Sight<'_>, status: ContainerStatus<'_>, events: &'a [Value]) -> Option<Event<'a>> {
+    let started = status.state().running().started_at()?;
+    let newest = events_of(status, events).find(|event| event.reason() == HANDLER_FAILED)?;
+    (newest.last_timestamp() >= Some(started) && still_counts(sight, newest)).then_some(newest)
+}
+
 /// Whether something has only just begun.
 pub(crate) fn is_recent(sight: &Sight<'_>, start: Option<Timestamp>) -> bool {
     start.is_some_and(|start| sight.now.saturating_since(start) < STARTING_FOR)
@@ -59,10 +77,11 @@ pub(crate) fn is_recent(sight: &Sight<'_>, start: Option<Timestamp>) -> bool {
 pub(crate) fn worst(sight: &Sight<'_>, pod: Pod<'_>, events: &[Value]) -> Option<Finding> {
     let is_done =
         |status: ContainerStatus<'_>| status.state().terminated().present().is_some_and(|end| end.exit_code() == 0);
-    let troubled = pod
-        .status()
-        .init_and_main_statuses()
-        .filter(|status| (!status.ready() && !is_done(*status)) || is_between_crashes(sight, *status));
+    let troubled = pod.status().init_and_main_statuses().filter(|status| {
+        (!status.ready() && !is_done(*status))
+            || is_between_crashes(sight, *status)
+            || handler_failure(sight, *status, events).is_some()
+    });
     let findings = troubled.take(EXAMINED_MAX).filter_map(|status| {
         let spec = pod.spec().init_and_main_containers().find(|spec| spec.name() == status.name())?;
         Some(Examined { sight, pod, spec, status, events, name: word(spec.name()) }.find())
@@ -88,6 +107,8 @@ impl Examined<'_> {
             || is_between_crashes(self.sight, self.status)
         {
             self.ended(self.status.last_state().terminated())
+        } else if let Some(failure) = handler_failure(self.sight, self.status, self.events) {
+            self.fails_requests(failure)
         } else if state.running().exists() {
             self.running()
         } else {
@@ -233,6 +254,33 @@ impl Examined<'_> {
         finding.detail(failure).advise("Check that the probe names the port and path that the program serves.")
     }
 
+    /// The container runs, and may be ready, but its guest traps in requests or calls.
+    fn fails_requests(&self, failure: Event<'_>) -> Finding {
+        let name = self.name;
+        let trap = failure.said();
+        let quote = self.log("").and_then(|log| crash::before_trap(&log.lines));
+        let fails = format!("The handler of container {name} fails");
+        // A handler prints for other requests too, so an ordinary line explains nothing.
+        let cause = match quote.filter(|quote| quote.is_error) {
+            Some(quote) if quote.explains(trap) => format!("{fails} after it prints: {}", quote.text),
+            Some(quote) => format!("{fails} ({trap}) after it prints: {}", quote.text),
+            None => format!("{fails}: {trap}."),
+        };
+        Finding::failing(cause)
+            .detail("The container keeps running, and other requests may succeed.")
+            .run("Read the log: it has each failure with its backtrace.", self.logs_command())
+    }
+
+    /// The log that the driver has read for this value of the parameter `instance`.
+    fn log(&self, parameter: &str) -> Option<&Log> {
+        let pod = self.pod.metadata().name();
+        self.sight.logs.iter().find(|log| log.pod == pod && log.container == self.name && log.parameter == parameter)
+    }
+
+    fn logs_command(&self) -> String {
+        format!("coracle logs {}{} -c {}", word(self.pod.metadata().name()), scope(self.pod.json()), self.name)
+    }
+
     fn probe_failure(&self, kind: &str) -> Option<String> {
         let mut failures =
             events_of(self.status, self.events).filter(|event| event.reason() == "Unhealthy").map(Event::said);
@@ -321,31 +369,32 @@ impl Examined<'_> {
             ))
             .advise("Keep a server in the foreground. Run a program that ends as a Job.");
         }
-        let is_last =
-            |log: &&Log| log.pod == self.pod.metadata().name() && log.container == container && log.parameter == "1";
-        let log = self.sight.logs.iter().find(is_last);
+        let log = self.log("1");
+        let lines = log.map_or(&[][..], |log| &log.lines);
+        let has_trapped = code == TRAPPED && crash::has_trap(lines);
+        let quote = if has_trapped { crash::before_trap(lines) } else { crash::before_exit(lines) };
         let exits = format!("{container} exits with code {code}");
-        let finding =
-            match (log.and_then(|log| telling_line(&log.lines)), Some(end.message()).filter(|said| !said.is_empty())) {
-                (Some(line), said) => {
-                    let finding = Finding::failing(format!("Container {exits} after it prints: {line}"));
-                    said.map(|said| format!("Its termination message is: {said}"))
-                        .into_iter()
-                        .fold(finding, Finding::detail)
+        let has_message = !end.message().is_empty();
+        let finding = match quote {
+            Some(quote) if has_trapped && has_message && !quote.explains(end.message()) => {
+                Finding::failing(format!("Container {exits} ({}) after it prints: {}", end.said(), quote.text))
+            }
+            Some(quote) => {
+                let finding = Finding::failing(format!("Container {exits} after it prints: {}", quote.text));
+                if has_message {
+                    finding.detail(format!("Its termination message is: {}", end.message()))
+                } else {
+                    finding
                 }
-                (None, Some(_)) => Finding::failing(format!("Container {exits}: {}.", end.said())),
-                (None, None) if log.is_some() => {
-                    return Finding::unknown(format!("container {exits}, and its log is empty"))
-                        .advise("Look the code up in the program's manual, or make the program print its error.");
-                }
-                (None, None) => Finding::failing(format!("Container {exits}.")),
-            };
-        let command = format!(
-            "coracle logs {}{} -c {container} --instance first",
-            word(self.pod.metadata().name()),
-            scope(self.pod.json())
-        );
-        finding.run("Read the whole log of the first failure.", command)
+            }
+            None if has_message => Finding::failing(format!("Container {exits}: {}.", end.said())),
+            None if log.is_some() => {
+                return Finding::unknown(format!("container {exits}, and its log is empty"))
+                    .advise("Look the code up in the program's manual, or make the program print its error.");
+            }
+            None => Finding::failing(format!("Container {exits}.")),
+        };
+        finding.run("Read the whole log of the first failure.", format!("{} --instance first", self.logs_command()))
     }
 
     /// The instances whose logs the node may have, the oldest first.
@@ -367,29 +416,5 @@ impl Examined<'_> {
             .chain(kept)
             .chain(runs.then(|| log("", "running now")))
             .collect()
-    }
-}
-
-/// The last line that names an error, or else the last line. Stack frames and hints follow the error in many languages.
-fn telling_line(lines: &[String]) -> Option<&str> {
-    let newest = || lines.iter().rev().filter(|line| !line.trim().is_empty() && !line.starts_with("note: "));
-    let names_an_error = |line: &&String| {
-        let lower = line.to_lowercase();
-        !line.starts_with([' ', '\t'])
-            && ["error", "fatal", "exception", "panic:", "failed"].iter().any(|sign| lower.contains(sign))
-    };
-    newest().find(names_an_error).or_else(|| newest().next()).map(|line| line.trim())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_telling_line_is_the_error_and_not_its_stack() {
-        let told = |log: &str| telling_line(&log.lines().map(str::to_owned).collect::<Vec<_>>()).map(str::to_owned);
-        assert_eq!(told("Error: refused\n    at onError (a.js:1)\n\nNode.js v22").unwrap(), "Error: refused");
-        assert_eq!(told("thread 'main' panicked at a.rs:1:\nno port\nnote: run with").unwrap(), "no port");
-        assert_eq!(told(" \n"), None);
     }
 }

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::finding::Finding;
-use crate::value::{line, title};
-use crate::{Sight, claim, history, node, pod, service, workload};
+use crate::value::title;
+use crate::{Sight, claim, crash, history, node, pod, service, workload};
 
 /// The kinds that have an explanation.
 pub const KINDS: [&str; 11] = [
@@ -138,7 +138,7 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
     }
     let mut logs: Vec<Log> = Vec::new();
     for log in sight.logs.iter().filter(|log| !log.lines.is_empty()) {
-        let lines: Vec<String> = log.lines.iter().map(|text| line(text)).collect();
+        let lines = crash::excerpt(&log.lines);
         if logs.iter().all(|earlier| earlier.lines != lines) {
             logs.push(Log { lines, ..log.clone() });
         }

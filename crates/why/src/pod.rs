@@ -1,5 +1,6 @@
 //! Why a pod is not ready. The rules follow a pod's way: node, claims, scheduler, volumes, containers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUME_CLAIMS};
@@ -34,15 +35,27 @@ pub(crate) fn worst(sight: &Sight<'_>, pods: &[&Arc<Object>]) -> Option<Finding>
         let pods = pods.iter().rev().filter(move |pod| pod.is_terminating() == deleted);
         pods.filter(|pod| !is_well(sight, pod)).take(EXAMINED_MAX)
     };
-    let findings = troubled(false).chain(troubled(true)).map(|pod| {
-        let pod = whole(pod);
-        let mut finding = find(sight, Pod(&pod));
-        if finding.weight == Weight::Coming && container::is_recent(sight, Pod(&pod).metadata().creation_timestamp()) {
-            finding.weight = Weight::Starting;
-        }
-        finding.detail(format!("This is about pod {}.", name(&pod))).involving(pod)
-    });
+    let findings = troubled(false).chain(troubled(true)).map(|pod| examine(sight, pod));
     findings.min_by_key(|finding| std::cmp::Reverse(finding.weight))
+}
+
+/// The finding about one of these pods whose handler traps. Such a pod [is well](is_well) by its status, and only an Event tells.
+pub(crate) fn with_failing_handler(sight: &Sight<'_>, pods: &[&Arc<Object>]) -> Option<Finding> {
+    let failures = sight.events_with_reason(&pods.first()?.key().namespace, container::HANDLER_FAILED);
+    let recent = failures.filter(|event| container::still_counts(sight, Event(event)));
+    let names: BTreeSet<String> = recent.map(|event| Event(&event).involved_object().name().to_owned()).collect();
+    let suspects = pods.iter().rev().filter(|pod| !pod.is_terminating() && names.contains(&*pod.key().name));
+    suspects.take(EXAMINED_MAX).map(|pod| examine(sight, pod)).find(|finding| finding.verdict == Verdict::Failing)
+}
+
+/// The finding about a pod, as the explanation of its workload or Service.
+fn examine(sight: &Sight<'_>, pod: &Object) -> Finding {
+    let pod = whole(pod);
+    let mut finding = find(sight, Pod(&pod));
+    if finding.weight == Weight::Coming && container::is_recent(sight, Pod(&pod).metadata().creation_timestamp()) {
+        finding.weight = Weight::Starting;
+    }
+    finding.detail(format!("This is about pod {}.", name(&pod))).involving(pod)
 }
 
 pub(crate) fn find(sight: &Sight<'_>, pod: Pod<'_>) -> Finding {

@@ -28,7 +28,7 @@ pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
         return Finding::unknown("you may not list the pods behind the Service");
     };
     pods.retain(|pod| selector.matches(&pod.metadata().labels) && pod.attribute("status.phase") != "Succeeded");
-    let ready: Vec<_> = pods.iter().filter(|pod| pod::is_well(sight, pod)).collect();
+    let ready: Vec<_> = pods.iter().copied().filter(|pod| pod::is_well(sight, pod)).collect();
     let worst = pod::worst(sight, &pods);
     if ready.is_empty() {
         return match worst {
@@ -39,7 +39,8 @@ pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
         };
     }
     let sample: Vec<Value> = ready.iter().take(SAMPLE_MAX).map(|pod| whole(pod)).collect();
-    wrong_port(service, &sample).unwrap_or_else(|| {
+    let fault = wrong_port(service, &sample).or_else(|| pod::with_failing_handler(sight, &ready));
+    fault.unwrap_or_else(|| {
         let finding = Finding::healthy(format!("The Service leads to {}.", counted(ready.len(), "ready pod")));
         let other = worst.map(|other| format!("Another of its pods is not well: {}", other.cause));
         let warning =

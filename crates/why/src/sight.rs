@@ -116,6 +116,12 @@ impl<'a> Sight<'a> {
         events.iter().rev().take(EVENTS_MAX).map(|event| whole(event)).collect()
     }
 
+    /// The Events of a namespace that have this reason.
+    pub(crate) fn events_with_reason(&self, namespace: &str, reason: &str) -> impl Iterator<Item = Value> {
+        let events = self.list(EVENTS, namespace).unwrap_or_default();
+        events.into_iter().filter(move |event| event.attribute("reason") == reason).map(|event| whole(event))
+    }
+
     /// The newest warning about an object.
     pub(crate) fn warning(&self, object: &Value) -> Option<Value> {
         self.events(object).into_iter().find(|event| Event(event).r#type() == "Warning")

@@ -70,6 +70,9 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
     let finding = match (pod::worst(sight, &pods), refused) {
         (Some(finding), _) if finding.weight == Weight::Broken => finding,
         (worst, _) if is_complete => {
+            if let Some(finding) = pod::with_failing_handler(sight, &pods) {
+                return finding.detail(tally);
+            }
             let leaving = worst.filter(|finding| finding.weight == Weight::Lingering);
             let leaving = leaving.map(|finding| format!("An old pod is still there: {}", finding.cause));
             let healthy = scaled_to_zero(workload).unwrap_or_else(|| Finding::healthy(tally));

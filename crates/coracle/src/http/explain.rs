@@ -29,9 +29,10 @@ pub(super) const PATHS: [&str; 2] = [WHY, "/coracle/v1/status"];
 const MEMBERS: &str = "/coracle/v1/members";
 /// How long the leader or a node may take. An explanation is needed most when they do not answer.
 const WAIT: Duration = Duration::from_secs(2);
-/// How much of the end of a log is read.
-const LOG_LINES: usize = 15;
-const LOG_BYTES_MAX: usize = 256 << 10;
+/// How many lines at the end of a log are read. The cause of a crash comes before its stack, and Go prints 200 lines of that.
+const LOG_LINES: usize = 500;
+/// As much as a node keeps of a log. A lower limit would cut the end off.
+const LOG_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn serve(
     server: &Arc<HttpServer>,

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use coracle::why::{Explanation, Overview, Role, Verdict};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, Script};
+use k8s_openapi::api::core::v1::Event;
+use kube::api::ListParams;
 use serde::de::DeserializeOwned;
 
 use crate::support::waiting::at_last;
@@ -23,6 +25,19 @@ const IDLE: &[u8] = br#"(module
     (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
     (memory (export "memory") 1) (data (i32.const 16) "\01") (data (i32.const 30) "\01")
     (func (export "_start") (drop (call $poll (i32.const 0) (i32.const 64) (i32.const 1) (i32.const 128)))))"#;
+/// An HTTP handler that traps in every request.
+const TRAPPING: &[u8] = br#"(component
+    (import "wasi:http/types@0.2.0" (instance $types
+        (export "incoming-request" (type (sub resource)))
+        (export "response-outparam" (type (sub resource)))))
+    (alias export $types "incoming-request" (type $request))
+    (alias export $types "response-outparam" (type $response))
+    (core module $module (func (export "handle") (param i32 i32) unreachable))
+    (core instance $instance (instantiate $module))
+    (func $handle (param "request" (own $request)) (param "response-out" (own $response))
+        (canon lift (core func $instance "handle")))
+    (instance $handler (export "handle" (func $handle)))
+    (export "wasi:http/incoming-handler@0.2.0" (instance $handler)))"#;
 /// The required fields of a claim's spec.
 const CLAIM: &str = "accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}";
 
@@ -314,6 +329,33 @@ async fn a_failure_without_a_trace_is_called_unknown() {
         (found.verdict, &*found.cause),
         (Verdict::Unknown, "The cause is unknown: container c exits with code 3, and its log is empty.")
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_that_traps_leaves_few_events_and_is_not_healthy_until_it_stops_trapping() {
+    let cluster = with_guests().image("trapping:1", TRAPPING).start().await.unwrap();
+    let service = object("Service", "spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}");
+    plant(&cluster, &(workload("Deployment", &spec("image: 'trapping:1'", ""), "") + &service)).await;
+    assert_eq!(why(&cluster, "service").await.verdict, Verdict::Healthy);
+
+    let events = kube::Api::<Event>::default_namespaced(cluster.client());
+    let failures = ListParams::default().fields("reason=HandlerFailed");
+    for round in 1..=2 {
+        for _ in 0..30 {
+            let request = http::Request::get("/api/v1/namespaces/default/services/web:80/proxy/");
+            let response = cluster.client().send(request.body(Vec::new().into()).unwrap()).await.unwrap();
+            assert_eq!(response.status(), 500);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let counts: Vec<_> = events.list(&failures).await.unwrap().into_iter().map(|event| event.count).collect();
+        assert_eq!(counts, [Some(round)]);
+        for kind in ["service", "deployment"] {
+            let cause = "The handler of container c fails: wasm trap: wasm `unreachable` instruction executed.";
+            fails(&why(&cluster, kind).await, cause);
+        }
+        tokio::time::sleep(Duration::from_mins(11)).await;
+        assert_eq!(why(&cluster, "service").await.verdict, Verdict::Healthy);
+    }
 }
 
 #[tokio::test(start_paused = true)]

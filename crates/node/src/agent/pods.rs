@@ -378,6 +378,9 @@ impl Pods {
             RuntimeEvent::SettingIgnored { id, message } => {
                 self.with(&id.pod, |worker| worker.warn(&id, reasons::SETTING_IGNORED, message, context));
             }
+            RuntimeEvent::HandlerFailed { id, message } => {
+                self.with(&id.pod, |worker| worker.warn(&id, reasons::HANDLER_FAILED, message, context));
+            }
             RuntimeEvent::ContainerCreated { id, result } => {
                 self.with(&id.pod, |worker| worker.created(&id, result, context));
             }

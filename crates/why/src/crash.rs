@@ -1,0 +1,144 @@
+//! Finds the line of a log that explains a crash.
+//!
+//! That line is rarely the last: most languages print a stack after it, and the node appends its own backtrace to a trap.
+//! The rules know the formats of Rust, C, Go and Python. For other programs they look for words such as "error".
+
+use crate::value::line;
+
+/// How many lines at the end of a program's output may explain its crash, without counting stacks. Older errors were survived.
+const RECENT_MAX: usize = 15;
+/// How many lines of a log an explanation shows.
+const SHOWN_MAX: usize = 15;
+/// How many lines of a Rust panic's message are quoted. `assert_eq!` prints three.
+const PANIC_LINES_MAX: usize = 3;
+
+/// The first line of the node's report about a trap contains one of these.
+const TRAP_REPORTS: [&str; 3] = ["a request failed: ", "a call failed: ", "error while executing at wasm backtrace:"];
+/// The node's line about a request that a trap has ended contains one of these, after the method and the path.
+const FAILED_REQUESTS: [&str; 2] = [": the guest ended without an answer", ": the answer broke off: "];
+/// componentize-py prints a Python exception, and then panics with this message in its own Rust code.
+const PYTHON_GLUE_PANIC: &str = "Python function threw an unexpected exception";
+
+/// The words of a program about its failure.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Quote {
+    /// The index of the line in the log at which the words begin.
+    index: usize,
+    pub(crate) text: String,
+    /// Whether the words name an error. Otherwise they are only the last that the program printed.
+    pub(crate) is_error: bool,
+}
+
+impl Quote {
+    /// Whether the words say more than the message of the trap after them.
+    ///
+    /// A program that has reported an error aborts with the instruction `unreachable`. Any other trap took it by surprise.
+    pub(crate) fn explains(&self, trap: &str) -> bool {
+        self.is_error && trap.contains("`unreachable`")
+    }
+}
+
+/// The quote from the log of a program that has exited by itself.
+pub(crate) fn before_exit(log: &[String]) -> Option<Quote> {
+    quote(&log.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+/// The column at which the node's report about a trap begins in a line.
+fn report_at(line: &str) -> Option<usize> {
+    TRAP_REPORTS.iter().filter_map(|report| line.find(report)).min()
+}
+
+/// Whether a log has the node's report about a trap.
+pub(crate) fn has_trap(log: &[String]) -> bool {
+    log.iter().any(|line| report_at(line).is_some())
+}
+
+/// The quote from before the last trap in a log. `None` also where the log has no report of a trap.
+pub(crate) fn before_trap(log: &[String]) -> Option<Quote> {
+    let (index, column) = log.iter().enumerate().rev().find_map(|(index, line)| Some((index, report_at(line)?)))?;
+    let mut output: Vec<&str> = log[..index].iter().map(String::as_str).collect();
+    // The report continues the program's last line, if that has no line feed.
+    output.push(&log[index][..column]);
+    quote(&output)
+}
+
+/// The lines of a log that an explanation shows: the last ones, and those around the quote if a stack has pushed it further up.
+pub(crate) fn excerpt(log: &[String]) -> Vec<String> {
+    const BEFORE_QUOTE: usize = 2;
+    const AROUND_QUOTE: usize = 7;
+    let tail_start = log.len().saturating_sub(SHOWN_MAX);
+    let quote = before_trap(log).or_else(|| before_exit(log));
+    let Some(quote) = quote.filter(|quote| quote.index < tail_start) else {
+        return log[tail_start..].iter().map(|text| line(text)).collect();
+    };
+    let around = log[quote.index.saturating_sub(BEFORE_QUOTE)..].iter().take(AROUND_QUOTE).map(|text| line(text));
+    let tail = log[tail_start + AROUND_QUOTE + 1..].iter().map(|text| line(text));
+    around.chain(["...".to_owned()]).chain(tail).collect()
+}
+
+/// The last recent line that names an error, or else the last line.
+fn quote(output: &[&str]) -> Option<Quote> {
+    let newest_first = || (0..output.len()).rev().filter(|index| is_message(output, *index));
+    let unindented = newest_first().filter(|index| !is_indented(output[*index]));
+    let error = unindented.take(RECENT_MAX).find_map(|index| {
+        let text = error_at(output, index)?;
+        Some(Quote { index, text, is_error: true })
+    });
+    error.or_else(|| {
+        let index = newest_first().next()?;
+        Some(Quote { index, text: output[index].trim().to_owned(), is_error: false })
+    })
+}
+
+fn is_indented(line: &str) -> bool {
+    line.starts_with([' ', '\t'])
+}
+
+/// Whether a line may be quoted: it is no hint, no frame of Go's stacks, and nothing that the node wrote.
+fn is_message(output: &[&str], index: usize) -> bool {
+    let line = output[index];
+    let next = output.get(index + 1).copied().unwrap_or_default();
+    // Go does not indent the function of a frame, only its file in the next line.
+    let is_go_frame = next.starts_with('\t') && (next.contains(".go:") || next.contains(".s:"));
+    let is_of_node =
+        line == "Caused by:" || report_at(line) == Some(0) || FAILED_REQUESTS.iter().any(|part| line.contains(part));
+    !(line.trim().is_empty() || is_hint(line) || is_go_frame || is_of_node)
+}
+
+/// Whether a line is one of those that Rust prints after the message of a panic.
+fn is_hint(line: &str) -> bool {
+    line.starts_with("note: ") || line == "stack backtrace:"
+}
+
+/// The error that a line names or introduces.
+fn error_at(output: &[&str], index: usize) -> Option<String> {
+    let line = output[index];
+    if line == PYTHON_GLUE_PANIC {
+        return None;
+    }
+    if let Some(place) = place_of_rust_panic(line) {
+        let rest = output[index + 1..].iter().take_while(|line| !line.is_empty() && !is_hint(line));
+        let message = rest.take(PANIC_LINES_MAX).map(|line| line.trim()).collect::<Vec<_>>().join(" ");
+        return (!message.starts_with(PYTHON_GLUE_PANIC)).then(|| format!("{message} (a panic at {place})"));
+    }
+    // The line before it yields the whole panic, with its place.
+    if index > 0 && place_of_rust_panic(output[index - 1]).is_some() {
+        return None;
+    }
+    let lower = line.to_lowercase();
+    let names_an_error = ["error", "fatal", "exception", "panic:", "failed"].iter().any(|sign| lower.contains(sign));
+    (names_an_error || ends_python_traceback(output, index)).then(|| line.trim().to_owned())
+}
+
+/// `src/main.rs:4:5` of `thread 'main' (1) panicked at src/main.rs:4:5:`.
+fn place_of_rust_panic(line: &str) -> Option<&str> {
+    line.strip_prefix("thread '")?.split_once(" panicked at ")?.1.strip_suffix(':')
+}
+
+/// Python names the exception in the first unindented line of a traceback, and its class may have any name.
+fn ends_python_traceback(output: &[&str], index: usize) -> bool {
+    output[..index].iter().rfind(|line| !is_indented(line)) == Some(&"Traceback (most recent call last):")
+}
+
+#[cfg(test)]
+mod tests;
