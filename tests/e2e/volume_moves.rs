@@ -276,6 +276,10 @@ fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {
             if events.contains("waits for `coracle volume restore`") { Ok(()) } else { Err(events) }
         });
     }
+    for subject in ["pvc/data", "pod/scheduled", "pod/placed"] {
+        let why = cluster.coracle(&["why", subject]).ok();
+        assert!(why.contains("coracle volume restore data --from BACKUP --to c"), "{why}");
+    }
 
     fs::remove_file(obstacle).unwrap();
     restore().ok();

@@ -77,7 +77,8 @@ fn a_full_store_names_its_remedy_and_the_setting_gives_room() {
     fill_store(&mut server, 100);
     for path in [MAPS, "/api/v1/namespaces"] {
         let (code, message) = server.fails(Method::Post, path, json!({"metadata": {"name": "a"}}));
-        assert!(code == 403 && message.ends_with("raise the limit with `coracle settings --store-quota`"), "{message}");
+        let remedies = "raise the limit with `coracle settings --store-quota`, or delete objects";
+        assert!(code == 403 && message.ends_with(remedies), "{message}");
     }
     server.set(ClusterSettings { store_quota_bytes: 4 << 20, ..ClusterSettings::default() });
     server.ok(Method::Post, MAPS, config_map("a", "1"));

@@ -118,6 +118,15 @@ async fn a_truncated_or_missing_log_or_snapshot_is_refused_with_the_way_out() {
 }
 
 #[tokio::test]
+async fn a_recovery_without_a_log_names_the_way_out() {
+    let data = used(1).await;
+    fs::remove_file(data.path().join("raft.log")).unwrap();
+    let error = coracle::recover(data.path(), None).unwrap_err();
+    let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+    assert!(cause.contains("coracle snapshot restore"), "{error}: {cause}");
+}
+
+#[tokio::test]
 async fn a_truncated_log_of_one_of_three_members_is_refused_and_the_advice_keeps_every_write() {
     let data = used(3).await;
     let log = data.path().join("member-3/raft.log");
