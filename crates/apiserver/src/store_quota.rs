@@ -39,6 +39,9 @@ pub enum Priority {
     System = 2,
 }
 
+/// The remedies for a full store. The one that loses nothing comes first.
+const RAISE_OR_DELETE: &str = "raise the limit with `coracle settings --store-quota`, or delete objects";
+
 /// The part of the cluster's record that has each member's memory in bytes, and the names of the voters. The keys are ids.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -116,7 +119,7 @@ pub fn check(options: &ServerOptions, view: &View, namespace: &str, priority: Pr
         let cause = cause(view).unwrap_or_default();
         return Err(format!(
             "exceeded quota: the cluster stores {used} bytes and is limited to {quota}{cause}; \
-             delete objects, or raise the limit with `coracle settings --store-quota`"
+             {RAISE_OR_DELETE}"
         ));
     }
     let shares = 1 + view.count(&NODES, None) / NODES_PER_SHARE;
@@ -125,11 +128,10 @@ pub fn check(options: &ServerOptions, view: &View, namespace: &str, priority: Pr
     if !namespace.is_empty() && is_full(used, quota) {
         let follows_store = share < options.max_namespace_bytes as u64;
         let cause = cause(view).filter(|_| follows_store).unwrap_or_default();
-        let other_remedy =
-            if follows_store { ", or raise the limit with `coracle settings --store-quota`" } else { "" };
+        let remedy = if follows_store { RAISE_OR_DELETE } else { "delete objects" };
         return Err(format!(
             "exceeded quota: the namespace {namespace} stores {used} bytes and is limited to {quota}{cause}; \
-             delete objects in it{other_remedy}"
+             {remedy} in it"
         ));
     }
     Ok(())

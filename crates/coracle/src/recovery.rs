@@ -158,7 +158,10 @@ impl Recovery {
 fn read(whole: &DataDirectory, folder: &str) -> Result<Survivor, Error> {
     let directory = whole.folder(folder);
     let opened = restart::open(&directory, None, &StoreOptions::default())?;
-    let nothing = || Error::new(ErrorKind::Corrupt, format!("the log in {} is empty", directory.path().display()));
+    let nothing = || {
+        let message = format!("cannot recover the member in {}", directory.path().display());
+        Error::new(ErrorKind::Corrupt, message).because(Remedy::Replace.after("its log is missing or empty"))
+    };
     let (id, coracle_engine::Restored { store, raft }) = opened.member.zip(opened.restored).ok_or_else(nothing)?;
     Ok(Survivor { folder: folder.to_owned(), id, log: opened.log, store, raft, directory })
 }

@@ -22,6 +22,7 @@ pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Findi
     }
     Finding::of_finalizers(claim.json()).unwrap_or_else(|| match claim.status().phase() {
         "Bound" => out_of_reach(sight, claim)
+            .or_else(|| unfinished_restore(sight, claim))
             .unwrap_or_else(|| Finding::healthy(format!("Claim {name} is bound to the volume {volume}."))),
         "Lost" => Finding::failing(format!("Claim {name} has lost its volume {volume}."))
             .advise("Create the PersistentVolume again, if its files still exist.")
@@ -64,13 +65,33 @@ fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<F
     let finding = finding
         .run(
             "Without that machine, restore the claim from a file of `coracle snapshot save`. Later writes are missing there.",
-            format!("coracle volume restore {}{scope} --from BACKUP --to {}", word(name), word(&target)),
+            restore_command(claim, &target),
         )
         .run(
             "Only if you have no backup: delete the claim and its pod, and create the claim anew, empty. A StatefulSet does the last step itself.",
             format!("kubectl delete pvc/{}{scope} --wait=false", word(name)),
         );
     Some(Finding { is_advice_complete: true, ..finding })
+}
+
+/// A volume that was created for a restore, which has failed or still runs. Its pods wait until one succeeds.
+fn unfinished_restore(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
+    let object = sight.object(PERSISTENT_VOLUMES, "", claim.spec().volume_name()).ok()??;
+    let volume = PersistentVolume(&object);
+    if !volume.awaits_restore() {
+        return None;
+    }
+    let name = claim.metadata().name();
+    if volume.pending_move().is_some() {
+        return Some(Finding::waiting(format!("Claim {name} is being restored from a backup.")));
+    }
+    let finding = Finding::failing(format!("Claim {name} is empty, because its restore has not succeeded."));
+    Some(finding.run("Restore it again. Its pods wait until then.", restore_command(claim, volume.local_node()?)))
+}
+
+fn restore_command(claim: PersistentVolumeClaim<'_>, node: &str) -> String {
+    let name = word(claim.metadata().name());
+    format!("coracle volume restore {name}{} --from BACKUP --to {}", scope(claim.json()), word(node))
 }
 
 /// The node of a full member that can take a restored claim. Only the user can decide to trust a worker with the files.

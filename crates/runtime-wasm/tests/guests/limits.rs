@@ -6,7 +6,7 @@ use std::time::Instant;
 use coracle_runtime::{RuntimeCommand, RuntimeEvent};
 use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 
-use crate::support::{POD, World, filler, spec};
+use crate::support::{World, filler, spec};
 
 /// Grows by 16 pages (1 MiB) until it has grown `steps` times.
 fn grows(steps: u32) -> String {
