@@ -4,13 +4,14 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, Notes, Ran, User, eventually, machines};
+use crate::harness::{Cluster, Notes, Ran, User, eventually, machines, program};
 use crate::tests;
 use crate::workers::worker;
 
 tests! {
     the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_and_everything: [WasmTargets, Members(4)],
     a_recovered_member_has_no_power_over_the_majority_or_its_worker: [WasmTargets, Members(4)],
+    a_worker_stays_with_a_majority_that_outlived_a_recovery_and_is_then_switched_off: [WasmTargets, Members(4)],
 }
 
 const WEB: &str = "
@@ -178,6 +179,7 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
 fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     let [a, mut b, mut laptop] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "laptop"]]);
     let mut shed = worker(&a, "shed");
+    a.import("unused", "(module)");
     let diary = Notes::start(&a, "diary", "laptop");
     let photos = Notes::start(&a, "photos", "shed");
     diary.add(&a, "monday");
@@ -187,6 +189,8 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
             .filter(|answer| matches!(answer.code, 201 | 409))
             .ok_or("refused")
     });
+    let warnings = laptop.coracle(&["recover", "--force-new-cluster", "--data-dir", "data"]).fails();
+    assert!(warnings.contains("import them again") && warnings.contains("library/unused"), "{warnings}");
     laptop.coracle(&["recover", "--force-new-cluster", "--yes", "--data-dir", "data"]).ok();
     laptop.start(&[]);
     let status = status_with(&a, "separate cluster");
@@ -217,4 +221,45 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     let again = a.joined(&machines::token(&a), &["--name", "laptop"]);
     fs::rename(laptop.path("old/volumes"), again.data_dir().join("volumes")).unwrap();
     diary.until_served(&a, &["monday"]);
+}
+
+fn a_worker_stays_with_a_majority_that_outlived_a_recovery_and_is_then_switched_off() {
+    let [mut a, mut b, mut laptop] = machines::three([&["--name", "a"], &["--name", "b"], &["--name", "laptop"]]);
+    let mut shed = worker(&a, "shed");
+    let photos = Notes::start(&a, "photos", "shed");
+    photos.add(&a, "monday");
+    let recover = |machine: &mut Cluster| {
+        machine.signal("INT");
+        machine.coracle(&["recover", "--force-new-cluster", "--yes", "--data-dir", "data"]).ok();
+        machine.start(&[]);
+    };
+    recover(&mut laptop);
+    until_printed(&shed, "this worker stays with");
+
+    // The worker remembers that over a restart.
+    a.kill();
+    b.kill();
+    shed.kill();
+    shed.begin(program(shed.directory()), &["up"]);
+    until_printed(&shed, "this worker does not follow laptop");
+    a.begin(program(a.directory()), &["up"]);
+    b.start(&[]);
+    a.until_up();
+    a.delete("pod/photos-0");
+    photos.until_served(&a, &["monday"]);
+
+    // If the majority is lost after all, the advised second recovery gets the worker.
+    a.kill();
+    b.kill();
+    recover(&mut laptop);
+    laptop.delete("pod/photos-0");
+    photos.until_served(&laptop, &["monday"]);
+}
+
+#[track_caller]
+fn until_printed(machine: &Cluster, words: &str) {
+    eventually(&format!("the member prints `{words}`"), || {
+        let output = machine.output();
+        if output.contains(words) { Ok(()) } else { Err(output) }
+    });
 }

@@ -2,6 +2,7 @@
 //!
 //! `coracle_engine::worker` decides what a worker sees and does. `peers/workers.rs` is the full member's side.
 
+use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +11,12 @@ use bytes::Bytes;
 use coracle_api::{Reason, Revision, Status};
 use coracle_base::wire;
 use coracle_disk::DataDirectory;
-use coracle_engine::worker::{Call, Item, Position, Reached, VERSION, changes_of, items_of, upstreams};
+use coracle_engine::worker::{Call, Choice, Item, Position, Reached, Upstreams, VERSION, changes_of, items_of};
 use coracle_engine::{Input, MEMBERS, MemberRecord, PeerMessage, Published as _, QuorumLoss, unavailable};
 use coracle_network::Unanswered;
 use coracle_raft::{MemberId, Membership};
 use coracle_store::{Store, StoreOptions, View};
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -27,7 +29,9 @@ use crate::supervisor::Supervisor;
 
 /// The sealed file with the worker's objects, for a start without the cluster. `keys rotate` covers this folder.
 const FILE: &str = "snapshots/worker";
-/// The least time between two writes of that file.
+/// The sealed file with the worker's [`Upstreams`].
+const UPSTREAMS_FILE: &str = "snapshots/worker-upstreams";
+/// The least time between two writes of the objects.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 /// How long a stream may be silent. A full member sends a batch every two seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
@@ -64,14 +68,20 @@ impl Worker {
     /// Follows one full member after another.
     async fn follow(&self, publisher: &Publisher) {
         let (mut store, mut heard, mut told) = (self.load(), Instant::now(), String::new());
+        let mut upstreams: Upstreams = self.read_saved(UPSTREAMS_FILE).unwrap_or_default();
+        let mut reported = Vec::new();
         self.network.incarnations.set_own(&store.view());
         self.list(self.network.roster.records());
         // Workers begin with different members, so that they share the load.
         for turn in self.network.me.0 as usize..usize::MAX {
             let members = self.network.roster.electorate(self.network.me, usize::MAX);
-            let reached = upstreams(&self.connected(&members), heard.elapsed());
+            let Choice { members: reached, rejected } = upstreams.choose(&self.connected(&members), heard.elapsed());
+            if rejected != reported {
+                rejected.iter().for_each(|id| self.report_rejection(*id));
+                reported = rejected;
+            }
             if let Some(member) = turn.checked_rem(reached.len()).map(|index| reached[index]) {
-                let Err(error) = self.mirror(member, &mut store, publisher).await;
+                let Err(error) = self.mirror(member, &mut store, &mut upstreams, publisher).await;
                 if self.network.upstream.send_replace(None).is_some() {
                     heard = Instant::now();
                 }
@@ -93,7 +103,41 @@ impl Worker {
         // A worker without objects has no cluster to be taken from.
         let has_objects = self.network.incarnations.own().is_some();
         let connected = members.iter().copied().filter(|id| self.network.reaches(*id));
-        connected.map(|id| Reached { id, is_separate: has_objects && self.network.is_separate(id) }).collect()
+        let other_incarnation = |id| self.network.incarnations.other_of(id).filter(|_| has_objects);
+        connected.map(|id| Reached { id, other_incarnation: other_incarnation(id) }).collect()
+    }
+
+    fn report_rejection(&self, recovered: MemberId) {
+        let name = self.network.roster.name(recovered);
+        tracing::warn!(
+            "this worker does not follow {name}, because its own cluster had a majority after {name} was recovered; \
+             start that cluster's voters, or, if they are lost for good, run `coracle recover` on {name} again"
+        );
+    }
+
+    /// Records that the worker's cluster has a majority. Only then does a member send objects.
+    async fn confirm_majority(&self, upstreams: &mut Upstreams) {
+        let members = self.network.roster.electorate(self.network.me, usize::MAX);
+        let recovered = upstreams.confirm_majority(&members, &self.connected(&members));
+        if recovered.is_empty() {
+            return;
+        }
+        let directory = self.directory.clone();
+        let bytes = wire::encode(&(VERSION, &*upstreams));
+        if let Err(error) = crate::transfer::blocking(move || directory.write(UPSTREAMS_FILE, &bytes)).await {
+            tracing::warn!(%error, "cannot record a recovered member, so the worker may follow it after a restart");
+        }
+        for name in recovered.into_iter().map(|id| self.network.roster.name(id)) {
+            tracing::warn!("{name} was recovered, but this worker stays with its cluster, which has a majority");
+        }
+    }
+
+    /// The contents of one of the worker's files. An unreadable one is reported, and counts as absent.
+    fn read_saved<T: DeserializeOwned>(&self, file: &str) -> Option<T> {
+        let report =
+            |why: &dyn Display| tracing::warn!(file, %why, "a file of the worker cannot be read and is not used");
+        let bytes = self.directory.read(file).inspect_err(|error| report(error)).ok()??;
+        wire::strip_version(VERSION, &bytes).and_then(wire::decode).inspect_err(|damage| report(damage)).ok()
     }
 
     /// Applies a member's stream until it fails.
@@ -101,6 +145,7 @@ impl Worker {
         &self,
         member: MemberId,
         store: &mut Store,
+        upstreams: &mut Upstreams,
         publisher: &Publisher,
     ) -> io::Result<std::convert::Infallible> {
         let asked = wire::encode(&(VERSION, &self.interfaces));
@@ -129,6 +174,7 @@ impl Worker {
             publisher.publish_mirror(&self.replica, &view, Ok(&position));
             self.reached.send_replace(position.revision);
             self.keyring.follow_as_worker(position.key_generation);
+            self.confirm_majority(upstreams).await;
         }
     }
 
@@ -192,15 +238,9 @@ impl Worker {
         let options =
             StoreOptions { window_bytes: KEPT_BYTES_MAX, cache_bytes: KEPT_BYTES_MAX, ..StoreOptions::default() };
         let mut store = Store::new(options);
-        let decode = |bytes: Vec<u8>| wire::strip_version(VERSION, &bytes).and_then(wire::decode);
-        let saved = self.directory.read(FILE).map_err(|error| error.to_string());
-        match saved.and_then(|bytes| bytes.map(decode).transpose().map_err(|damage| damage.to_string())) {
-            Ok(Some((revision, items))) => {
-                let changes = changes_of(&store.view(), items, true);
-                store.mirror(revision, self.replica.now().wall, changes);
-            }
-            Ok(None) => {}
-            Err(why) => tracing::warn!(why, "the worker's saved objects cannot be read and are not used"),
+        if let Some((revision, items)) = self.read_saved(FILE) {
+            let changes = changes_of(&store.view(), items, true);
+            store.mirror(revision, self.replica.now().wall, changes);
         }
         store
     }

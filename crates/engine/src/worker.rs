@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use feed::{Feed, is_granted, secrets_of};
 pub use restriction::{Permitted, check_request, is_own_pod, may_dial, needs_image, receives_volume, record_copy};
-pub use upstream::{Reached, upstreams};
+pub use upstream::{Choice, Reached, Upstreams};
 
 /// The version of all messages of this module. A member refuses any other.
 pub const VERSION: u8 = 1;

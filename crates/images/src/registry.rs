@@ -178,6 +178,16 @@ mod tests {
     }
 
     #[test]
+    fn a_registry_on_this_machine_with_tls_settings_of_its_own_is_asked_by_https() {
+        let mut registries = Registries::default();
+        let unverified = HostSettings { skip_verify: true, ..HostSettings::default() };
+        registries.hosts.insert(ANY.into(), unverified.clone());
+        registries.hosts.insert("localhost:5002".into(), unverified);
+        assert_eq!(places(&registries, "localhost:5002/web"), ["https://localhost:5002 web"]);
+        assert_eq!(places(&registries, "localhost:5000/web"), ["http://localhost:5000 web"]);
+    }
+
+    #[test]
     fn a_registry_is_asked_by_https_and_one_on_this_machine_by_http() {
         let registries = Registries::default();
         assert_eq!(places(&registries, "web"), ["https://docker.io library/web"]);

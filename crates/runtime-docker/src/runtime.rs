@@ -433,7 +433,7 @@ impl Runtime for DockerRuntime {
             }
             // The WebAssembly runtime measures the claims of all pods, and a node with Docker always has it.
             RuntimeCommand::MeasureClaims { pod, .. } => {
-                shared.tell(RuntimeEvent::ClaimsMeasured { pod, used: ClaimsUse::default() })
+                shared.tell(RuntimeEvent::ClaimsMeasured { pod, used: ClaimsUse::default() });
             }
             RuntimeCommand::MeasureStorage(pod) => self.spawn(async move {
                 let dir = shared.pod_dir(&pod);

@@ -41,12 +41,12 @@ impl Incarnations {
         };
     }
 
-    /// Whether a peer has named another incarnation than this member's.
+    /// The incarnation that a peer has named, if it is not this member's.
     ///
     /// A member without a state counts as one of the first incarnation, because it may not have applied its log yet.
     /// Every later incarnation begins with a snapshot, which a member loads before it connects.
-    pub(super) fn differs(&self, peer: MemberId) -> bool {
+    pub(crate) fn other_of(&self, peer: MemberId) -> Option<String> {
         let own = self.own().unwrap_or_default();
-        self.peers.lock().expect(UNBROKEN).get(&peer).is_some_and(|named| *named != own)
+        self.peers.lock().expect(UNBROKEN).get(&peer).filter(|named| **named != own).cloned()
     }
 }

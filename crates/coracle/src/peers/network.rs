@@ -276,7 +276,7 @@ impl Network {
 
     /// Whether a full member was of another incarnation at its last greeting. A worker's claim does not count.
     pub(crate) fn is_separate(&self, member: MemberId) -> bool {
-        self.roster.is_full(member) && self.incarnations.differs(member)
+        self.roster.is_full(member) && self.incarnations.other_of(member).is_some()
     }
 
     /// The connected members.
@@ -414,7 +414,8 @@ impl Network {
                 Err(Failure::Refused(refused)) => {
                     tracing::debug!(?to, ?refused, "another member refuses this one");
                     let address = self.roster.addresses(to).into_iter().next().unwrap_or_default();
-                    *state.failure.lock().expect(UNBROKEN) = Some(format!("{address} (it refuses this member)"));
+                    let why = "it refuses this member; if that lasts after a recovery, remove it and let it join again";
+                    *state.failure.lock().expect(UNBROKEN) = Some(format!("{address} ({why})"));
                 }
                 Err(Failure::Io(error)) => {
                     tracing::debug!(?to, %error, "another member is not reached");

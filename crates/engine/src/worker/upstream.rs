@@ -3,40 +3,110 @@
 //! A recovery keeps the workers, so they must find the survivor. But the recovered machine may only have been cut off, and must not take the
 //! workers from a cluster that still runs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_raft::MemberId;
+use serde::{Deserialize, Serialize};
 
 /// How long a worker goes without objects before it follows a member of another incarnation. A restart of the members takes less.
 const INCARNATION_WAIT: Duration = Duration::from_secs(20);
 
 /// A full member that a worker is connected to.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Reached {
     /// Its id.
     pub id: MemberId,
-    /// Whether its incarnation differs from that of the worker's objects.
-    pub is_separate: bool,
+    /// Its incarnation, if that differs from the incarnation of the worker's objects.
+    pub other_incarnation: Option<String>,
 }
 
-/// The members that a worker may follow, after `silence` without objects.
-///
-/// The change to another incarnation is permanent. So it waits while any member of the worker's own one answers, even without a majority.
-pub fn upstreams(reached: &[Reached], silence: Duration) -> Vec<MemberId> {
-    let may_change = silence >= INCARNATION_WAIT && reached.iter().all(|member| member.is_separate);
-    reached.iter().filter(|member| may_change || !member.is_separate).map(|member| member.id).collect()
+/// The members that a worker may follow now.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Choice {
+    /// Any of these may send the objects.
+    pub members: Vec<MemberId>,
+    /// The recovered members that the worker would follow, had its own cluster not outlived their recovery.
+    pub rejected: Vec<MemberId>,
+}
+
+/// What a worker remembers about recovered members. It keeps this on its disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Upstreams {
+    /// The incarnations that existed while the worker's own cluster had a majority. That majority was not lost, so a later silence
+    /// may only mean that its machines are switched off.
+    outlived: BTreeMap<MemberId, String>,
+}
+
+impl Upstreams {
+    /// Notes that the worker's own cluster has a majority and these full `members`. Returns the recovered members that are news.
+    pub fn confirm_majority(&mut self, members: &[MemberId], reached: &[Reached]) -> Vec<MemberId> {
+        self.outlived.retain(|id, _| members.contains(id));
+        let mut new = Vec::new();
+        for member in reached {
+            if let Some(incarnation) = &member.other_incarnation
+                && !self.is_outlived(member)
+            {
+                self.outlived.insert(member.id, incarnation.clone());
+                new.push(member.id);
+            }
+        }
+        new
+    }
+
+    /// Chooses among the connected members, after `silence` without objects.
+    ///
+    /// The change to another incarnation is permanent. So it waits while any member of the worker's own one answers, even without a majority.
+    pub fn choose(&self, reached: &[Reached], silence: Duration) -> Choice {
+        let is_alone = reached.iter().all(|member| member.other_incarnation.is_some());
+        let may_change = is_alone && silence >= INCARNATION_WAIT;
+        let mut choice = Choice::default();
+        for member in reached.iter().filter(|member| may_change || member.other_incarnation.is_none()) {
+            if self.is_outlived(member) {
+                choice.rejected.push(member.id);
+            } else {
+                choice.members.push(member.id);
+            }
+        }
+        choice
+    }
+
+    fn is_outlived(&self, member: &Reached) -> bool {
+        let outlived = self.outlived.get(&member.id);
+        outlived.is_some() && outlived == member.other_incarnation.as_ref()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const OWN: Reached = Reached { id: MemberId(1), other_incarnation: None };
+    const SURVIVOR: MemberId = MemberId(2);
+
+    fn recovered(incarnation: &str) -> Reached {
+        Reached { id: SURVIVOR, other_incarnation: Some(incarnation.to_owned()) }
+    }
+
     #[test]
     fn a_worker_follows_a_recovered_member_only_after_all_others_have_been_silent() {
-        let own = Reached { id: MemberId(1), is_separate: false };
-        let recovered = Reached { id: MemberId(2), is_separate: true };
-        assert_eq!(upstreams(&[own, recovered], Duration::MAX), [own.id]);
-        assert_eq!(upstreams(&[recovered], INCARNATION_WAIT / 2), []);
-        assert_eq!(upstreams(&[recovered], INCARNATION_WAIT), [recovered.id]);
+        let upstreams = Upstreams::default();
+        assert_eq!(upstreams.choose(&[OWN, recovered("second")], Duration::MAX).members, [OWN.id]);
+        assert_eq!(upstreams.choose(&[recovered("second")], INCARNATION_WAIT / 2).members, []);
+        assert_eq!(upstreams.choose(&[recovered("second")], INCARNATION_WAIT).members, [SURVIVOR]);
+    }
+
+    #[test]
+    fn a_worker_never_follows_a_recovery_that_its_majority_has_outlived() {
+        let mut upstreams = Upstreams::default();
+        let reached = [OWN, recovered("second")];
+        assert_eq!(upstreams.confirm_majority(&[OWN.id, SURVIVOR], &reached), [SURVIVOR]);
+        assert_eq!(upstreams.confirm_majority(&[OWN.id, SURVIVOR], &reached), []);
+        let choice = upstreams.choose(&[recovered("second")], Duration::MAX);
+        assert_eq!(choice, Choice { members: Vec::new(), rejected: vec![SURVIVOR] });
+        assert_eq!(upstreams.choose(&[recovered("third")], INCARNATION_WAIT).members, [SURVIVOR]);
+
+        upstreams.confirm_majority(&[OWN.id], &[OWN]);
+        assert_eq!(upstreams, Upstreams::default(), "a removed member is forgotten");
     }
 }

@@ -57,6 +57,19 @@ async fn a_token_realm_on_the_members_loopback_is_not_asked() {
 }
 
 #[tokio::test]
+async fn an_outage_of_the_token_server_is_not_blamed_on_the_login() {
+    for (status, is_denial) in [("503 Unavailable", false), ("429 Too Many Requests", false), ("401 No", true)] {
+        let registry = Registry::start();
+        let challenge = format!("401 No\r\nwww-authenticate: Bearer realm=\"http://{}/token\"", registry.host);
+        registry.script("/v2/", &challenge, "");
+        registry.script("/token", status, "");
+        let message = failure(&registry).await;
+        assert!(message.contains(&status[..3]), "{message}");
+        assert_eq!(message.contains("access denied"), is_denial, "{message}");
+    }
+}
+
+#[tokio::test]
 async fn the_error_page_of_a_server_on_the_loopback_stays_out_of_the_message() {
     for status in ["400 Bad Request", "403 Forbidden", "404 Not Found", "500 Internal Server Error", "200 OK"] {
         let message = failure(&private_server(status)).await;

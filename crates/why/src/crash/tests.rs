@@ -30,6 +30,20 @@ fn the_quote_of_an_abort_is_the_programs_error_and_not_the_backtrace() {
 }
 
 #[test]
+fn a_panic_of_several_lines_is_quoted_from_its_beginning() {
+    let table = format!("bad input:{}", "\nrow".repeat(2 * RECENT_MAX));
+    for (message, expected) in [
+        ("\nDB_URL is not set", "DB_URL is not set"),
+        ("invalid configuration\n\nCaused by:\n    no port", "invalid configuration Caused by: no port"),
+        ("cannot read a.toml\nsee the error guide", "cannot read a.toml see the error guide"),
+        (table.as_str(), "bad input: row row"),
+    ] {
+        let log = RUST_ASSERT.replace("assertion `left == right` failed\n  left: 1\n right: 7", message);
+        assert_eq!(before_trap(&lines(&log)).unwrap().text, format!("{expected} (a panic at crash.rs:6:21)"));
+    }
+}
+
+#[test]
 fn no_output_explains_a_memory_fault() {
     let without_line_feed = C_WILD.replace("starting\n", "starting");
     for (log, expected) in [

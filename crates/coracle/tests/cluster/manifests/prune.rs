@@ -74,6 +74,21 @@ async fn pruning_spares_what_holds_the_files_objects_and_what_a_controller_owns(
 }
 
 #[tokio::test(start_paused = true)]
+async fn pruning_spares_the_endpoints_that_the_controller_keeps_for_a_service() {
+    const SERVICE: &str =
+        "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80}]}}";
+    // With these, the ApplySet records the kind.
+    const OWN_ENDPOINTS: &str = "{apiVersion: v1, kind: Endpoints, metadata: {name: external}}";
+    let cluster = cluster().await;
+    let manifest = file(&[SHOP, SERVICE, OWN_ENDPOINTS]);
+    assert_eq!(post(&cluster, PRUNE, &manifest).await.0, 200);
+    cluster.wait_for("shop/endpoints/web", Condition::Exists, MINUTE).await.unwrap();
+
+    let (code, text) = post(&cluster, PRUNE, &manifest).await;
+    assert!(code == 200 && !text.contains(" pruned\n"), "{text}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn pruning_has_only_the_rights_of_its_caller() {
     let cluster = cluster().await;
     assert_eq!(post(&cluster, PRUNE, &file(&[SHOP, &map("a", "1"), &map("b", "1")])).await.0, 200);
