@@ -80,7 +80,7 @@ pub(crate) fn record(folder: &Path, claim: &str) {
 pub(crate) fn advice_for_removed(directory: Option<&Path>) -> String {
     const REMOVED: &str = "this member was removed from the cluster";
     let Some(directory) = directory else { return REMOVED.into() };
-    let keep = "rename its data directory, join under the same name, and move `volumes` from the old directory into the new one";
+    let keep = "rename its data directory, join under the same name, and move the contents of its old `volumes` into the new one";
     format!("{REMOVED}; to join anew and keep its claims, {keep}; or {}", advice_to_delete(directory))
 }
 

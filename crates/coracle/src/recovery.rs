@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_api::images::{ClusterImage, IMAGES};
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::attribute;
 use coracle_disk::{DataDirectory, LogFile, MARK, Remedy, begin_anew, lock};
@@ -49,6 +50,8 @@ pub struct Recovered {
     pub unreadable: Vec<String>,
     /// The claims whose only copy is on a lost member, each as `NAMESPACE/NAME (on NODE)`.
     pub stranded: Vec<String>,
+    /// The imported images that only lost members have, by their canonical names.
+    pub stranded_images: Vec<String>,
     /// The names of the other full members, which are removed.
     pub removed: Vec<String>,
     /// The names of the workers, which stay members and keep their volumes.
@@ -217,10 +220,19 @@ fn plan(whole: DataDirectory, survivor: Survivor, unreadable: Vec<String>) -> Re
         aside: None,
         unreadable,
         stranded: claims_on(&view, &lost),
+        stranded_images: images_only_on(&view, &lost),
         removed: lost.into_iter().map(|member| member.name).collect(),
         workers: workers.into_iter().map(|worker| worker.name).collect(),
     };
     Ok(Recovery { whole, folder, log, store, pointer, volumes, outcome })
+}
+
+/// The names of the imported images that no other node than those of these members has.
+fn images_only_on(view: &View, members: &[MemberRecord]) -> Vec<String> {
+    let is_lost = |node: &str| members.iter().any(|member| member.name == node);
+    let is_stranded = |image: ClusterImage| !image.is_removed && image.holders().all(is_lost);
+    let stranded = view.list(&IMAGES, None).filter(|object| ClusterImage::of(object).is_some_and(is_stranded));
+    stranded.map(|object| ClusterImage::name_in(object.key())).collect()
 }
 
 /// The claims of the local volumes on these members.

@@ -126,8 +126,9 @@ impl fmt::Display for Remedy {
             Self::PutBack => write!(f, "put the file back from its copy; without one, {}", Self::Replace),
             Self::Replace => f.write_str(
                 "keep this directory, which has the volumes; if the other members have a majority, remove this one \
-                 (`coracle members remove`) and join with an empty directory; otherwise run `coracle recover` on another \
-                 member, or, if there is none, restore a backup (`coracle snapshot restore`), which lacks later writes",
+                 (`coracle members remove`), join under the same name with an empty directory, and move the contents of \
+                 `volumes` there; otherwise run `coracle recover` on another member, \
+                 or, if there is none, restore a backup (`coracle snapshot restore`), which lacks later writes",
             ),
             Self::Recover => f.write_str(
                 "run `coracle recover --force-new-cluster` on this data directory, which continues with the newest log of \

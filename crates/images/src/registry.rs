@@ -34,7 +34,7 @@ pub use push::{PushError, push};
 const ANY: &str = "*";
 
 /// The registries with mirrors or special settings. `localhost` and loopback addresses are spoken to by HTTP, as
-/// Docker does, unless an endpoint of the same name says otherwise.
+/// Docker does, unless an endpoint of the same name says otherwise, or the host has TLS settings of its own.
 #[derive(Clone, Debug, Default)]
 pub struct Registries {
     /// Where to ask instead, in this order, before the registry itself; by registry, `*` for the others.
@@ -63,6 +63,12 @@ pub struct HostSettings {
     pub identity: Option<Arc<CertifiedKey>>,
     /// Whether any certificate will do.
     pub skip_verify: bool,
+}
+
+impl HostSettings {
+    fn has_tls(&self) -> bool {
+        self.authorities.is_some() || self.identity.is_some() || self.skip_verify
+    }
 }
 
 /// The parts of an image's canonical name.
@@ -106,9 +112,18 @@ impl Registries {
             sources.extend(mirror.endpoints.iter().map(source));
         }
         if !sources.iter().any(|source| source.endpoint.is_registry(&image.registry)) {
-            sources.push(Source { endpoint: Endpoint::of_registry(&image.registry), reference: image.clone() });
+            sources.push(Source { endpoint: self.default_endpoint(&image.registry), reference: image.clone() });
         }
         sources
+    }
+
+    /// The server of a registry that no mirror's endpoint describes.
+    fn default_endpoint(&self, registry: &str) -> Endpoint {
+        let mut endpoint = Endpoint::of_registry(registry);
+        if self.own_settings(&endpoint).is_some_and(HostSettings::has_tls) {
+            endpoint.http = false;
+        }
+        endpoint
     }
 
     /// The settings under a host's own name. Docker Hub has two names.

@@ -47,7 +47,7 @@ fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<F
     let mut finding = match sight.object(NODES, "", node).ok()? {
         None => failing("no longer in the cluster").advise(format!(
             "If that machine still has its disk, nothing is lost: rename its data directory, let it join again as {node}, \
-             and move `volumes` from the old directory into the new one."
+             and move the contents of its old `volumes` into the new one."
         )),
         Some(object) if sight.away(node).is_some() || Node(&object).ready().status() == "Unknown" => {
             failing("lost").advise("Start the member on that machine. Its files are then back.")

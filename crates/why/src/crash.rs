@@ -79,8 +79,8 @@ pub(crate) fn excerpt(log: &[String]) -> Vec<String> {
 /// The last recent line that names an error, or else the last line.
 fn quote(output: &[&str]) -> Option<Quote> {
     let newest_first = || (0..output.len()).rev().filter(|index| is_message(output, *index));
-    let unindented = newest_first().filter(|index| !is_indented(output[*index]));
-    let error = unindented.take(RECENT_MAX).find_map(|index| {
+    let candidates = newest_first().filter(|index| !is_indented(output[*index]) && !is_in_panic(output, *index));
+    let error = candidates.take(RECENT_MAX).find_map(|index| {
         let text = error_at(output, index)?;
         Some(Quote { index, text, is_error: true })
     });
@@ -117,17 +117,29 @@ fn error_at(output: &[&str], index: usize) -> Option<String> {
         return None;
     }
     if let Some(place) = place_of_rust_panic(line) {
-        let rest = output[index + 1..].iter().take_while(|line| !line.is_empty() && !is_hint(line));
-        let message = rest.take(PANIC_LINES_MAX).map(|line| line.trim()).collect::<Vec<_>>().join(" ");
+        let lines = panic_message(output, index).iter().map(|line| line.trim()).filter(|line| !line.is_empty());
+        let message = lines.take(PANIC_LINES_MAX).collect::<Vec<_>>().join(" ");
         return (!message.starts_with(PYTHON_GLUE_PANIC)).then(|| format!("{message} (a panic at {place})"));
-    }
-    // The line before it yields the whole panic, with its place.
-    if index > 0 && place_of_rust_panic(output[index - 1]).is_some() {
-        return None;
     }
     let lower = line.to_lowercase();
     let names_an_error = ["error", "fatal", "exception", "panic:", "failed"].iter().any(|sign| lower.contains(sign));
     (names_an_error || ends_python_traceback(output, index)).then(|| line.trim().to_owned())
+}
+
+/// The lines of the message after a panic's first line. Rust's hint ends them. Without one, only the next few lines count.
+fn panic_message<'a>(output: &'a [&'a str], first: usize) -> &'a [&'a str] {
+    let rest = &output[first + 1..];
+    let before_next_panic = rest.iter().take_while(|line| place_of_rust_panic(line).is_none());
+    let hint = before_next_panic.clone().position(|line| is_hint(line));
+    let end =
+        hint.unwrap_or_else(|| before_next_panic.take(PANIC_LINES_MAX).take_while(|line| !line.is_empty()).count());
+    &rest[..end]
+}
+
+/// Whether a line is part of a panic's message. The panic's first line yields the whole quote, with its place.
+fn is_in_panic(output: &[&str], index: usize) -> bool {
+    let first = output[..index].iter().rposition(|line| place_of_rust_panic(line).is_some());
+    first.is_some_and(|first| index <= first + panic_message(output, first).len())
 }
 
 /// `src/main.rs:4:5` of `thread 'main' (1) panicked at src/main.rs:4:5:`.

@@ -171,7 +171,8 @@ fn separate_clusters(members: &[Member], has_majority: bool) -> impl Iterator<It
         } else {
             format!(
                 "To keep this cluster, start its other voters. \
-                 To keep that of {name}, stop this member, rename its data directory, and join {name}."
+                 To keep that of {name}, stop this member, rename its data directory, join {name} under the same name, \
+                 and move the contents of its old `volumes` into the new one."
             )
         };
         format!(

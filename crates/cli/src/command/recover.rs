@@ -31,6 +31,7 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
     say("Later writes of other members are lost. Do not restart those members with their old data.");
     if !recovered.workers.is_empty() {
         say(&format!("These workers stay members, and keep their volumes: {}.", recovered.workers.join(", ")));
+        say("A worker that has been off since before this member joined does not know it, and must join again.");
     }
     if let Some(aside) = &recovered.aside {
         say(&format!("The data of the other members is now in {}.", aside.display()));
@@ -39,6 +40,9 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
     say(&format!("Start it: coracle up --data-dir {}", shell_word(&directory)));
     if !recovered.stranded.is_empty() {
         say("Then `coracle why pvc/NAME` shows how to get the files of each lost claim back.");
+        say(
+            "A claim that was moved after this member's last write has its files in `volumes` on the node that it moved to.",
+        );
     }
     Ok(())
 }
@@ -57,4 +61,5 @@ fn warn(outcome: &Recovered) {
         &outcome.removed,
     );
     claims::warn("The only copy of these claims is on a lost member, so their pods cannot start:", &outcome.stranded);
+    claims::warn("Only lost members have these images, so import them again afterwards:", &outcome.stranded_images);
 }

@@ -109,6 +109,7 @@ fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
     say(&format!("{} holds the cluster as it was at {saved_at}, revision {revision}.", data_dir.display()));
     say_files(&summary);
     say("Do not restart the old members: they would form a second cluster with the same keys.");
+    say("Stop the old workers too, and keep every old data directory: its `volumes` may be newer than the backup.");
     say(&format!("Start it: coracle up --data-dir {}", shell_word(data_dir)));
     check_is_complete(&summary, "the cluster is restored, but it lacks")
 }

@@ -147,7 +147,7 @@ fn say_whom_it_waits_for(data_dir: Option<&Path>) {
     }
     say(&format!("Waiting for the other members, because a majority of the voters must run: {}.", members.join(", ")));
     say("Meanwhile this machine runs the pods that it had.");
-    say("If those members are lost for good, `coracle status` shows how to recover.");
+    say("If those members are lost for good, `coracle status` on a full member shows how to recover.");
     say(
         "Coracle looks for moved members on the local network. If it finds none, run here with any member's address: coracle join ADDRESS:PORT",
     );

@@ -19,6 +19,8 @@ use super::{Entry, OBJECTS_MAX};
 const PAGE_SIZE: usize = 50;
 /// The lookups and pages of one search. A parent could record thousands of kinds in thousands of namespaces.
 const LISTS_MAX: usize = 10_000;
+/// The label of the Endpoints that a controller keeps for a Service. They name no owner.
+const ENDPOINTS_MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 
 /// The members of a set that its manifest no longer has.
 #[derive(Default)]
@@ -170,7 +172,9 @@ impl Search<'_> {
             Some("the ApplySet has objects in this namespace")
         } else if entry.defines.is_some() && self.kept.needs_crd(&self.caller.view().registry(), &entry.name) {
             Some("the ApplySet has objects of this CRD")
-        } else if owners.any(|owner| owner.controller() == Some(true) && owner.uid() != parent.uid) {
+        } else if owners.any(|owner| owner.controller() == Some(true) && owner.uid() != parent.uid)
+            || metadata.labels().get(ENDPOINTS_MANAGED_BY).is_some()
+        {
             // Controllers copy labels, as from a Service to its EndpointSlices.
             Some("a controller owns it")
         } else {

@@ -68,7 +68,10 @@ pub fn push<'a>(
 /// The server of a registry itself. An endpoint of the same name says whether it speaks TLS.
 fn own_endpoint(registries: &Registries, registry: &str) -> Endpoint {
     let mut listed = registries.mirrors.get(registry).into_iter().flat_map(|mirror| &mirror.endpoints);
-    listed.find(|endpoint| endpoint.is_registry(registry)).cloned().unwrap_or_else(|| Endpoint::of_registry(registry))
+    listed
+        .find(|endpoint| endpoint.is_registry(registry))
+        .cloned()
+        .unwrap_or_else(|| registries.default_endpoint(registry))
 }
 
 /// The three documents of an artifact.

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use coracle_outbound::{HttpError, Request, Response};
 use coracle_runtime::Login;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
-use http::{HeaderMap, HeaderValue, Method};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_auth::parser::ChallengeParser;
 use serde::Deserialize;
 use url::{Url, form_urlencoded};
@@ -110,6 +110,9 @@ impl Realm {
 
 /// The header `Authorization` with the token of a realm's response.
 pub(super) async fn bearer(response: Response) -> Result<HeaderValue, Failure> {
+    if response.status.is_server_error() || response.status == StatusCode::TOO_MANY_REQUESTS {
+        return Err(Failure::Broken(format!("its token server answered {}", response.status)));
+    }
     if !response.status.is_success() {
         return Err(Failure::Denied(format!("unauthorized: no token was given ({})", response.status)));
     }
