@@ -173,7 +173,7 @@ fn an_image_that_is_not_there_backs_off_and_its_import_heals(cluster: &User) {
         ----  ------  ----  ----  -------
         Normal  Scheduled  AGE  default-scheduler  Successfully assigned default/POD to NODE
         Normal  Pulling  AGE  kubelet  spec.containers{express-api-container}: Pulling image "localhost:1/express-api:v2.1.1"
-        Warning  Failed  AGE  kubelet  spec.containers{express-api-container}: Failed to pull image "localhost:1/express-api:v2.1.1": the registry localhost:1 cannot be asked: error sending request for url (http://localhost:1/v2/express-api/manifests/v2.1.1): client error (Connect): tcp connect error: Connection refused (os error 111); an image can be imported as well: `coracle image import localhost:1/express-api:v2.1.1 FILE`
+        Warning  Failed  AGE  kubelet  spec.containers{express-api-container}: Failed to pull image "localhost:1/express-api:v2.1.1": the registry localhost:1 cannot be asked: dial tcp 127.0.0.1:1: connect: connection refused; an image can be imported as well: `coracle image import localhost:1/express-api:v2.1.1 FILE`
         Warning  Failed  AGE  kubelet  spec.containers{express-api-container}: Error: ErrImagePull
         Normal  BackOff  AGE  kubelet  spec.containers{express-api-container}: Back-off pulling image "localhost:1/express-api:v2.1.1"
         Warning  Failed  AGE  kubelet  spec.containers{express-api-container}: Error: ImagePullBackOff

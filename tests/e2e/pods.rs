@@ -379,10 +379,10 @@ fn pods_that_cannot_start_say_why() {
         Warning Failed: Error: InvalidImageName
     "#]].assert_eq(&said("misnamed", "InvalidImageName", "Error: InvalidImageName"));
     expect![[r#"
-        ImagePullBackOff: Back-off pulling image "localhost:1/absent:v1": ErrImagePull: the registry localhost:1 cannot be asked: error sending request for url (http://localhost:1/v2/absent/manifests/v1): client error (Connect): tcp connect error: Connection refused (os error 111); an image can be imported as well: `coracle image import localhost:1/absent:v1 FILE`
+        ImagePullBackOff: Back-off pulling image "localhost:1/absent:v1": ErrImagePull: the registry localhost:1 cannot be asked: dial tcp 127.0.0.1:1: connect: connection refused; an image can be imported as well: `coracle image import localhost:1/absent:v1 FILE`
         Normal Scheduled: Successfully assigned default/absent to coracle
         Normal Pulling: Pulling image "localhost:1/absent:v1"
-        Warning Failed: Failed to pull image "localhost:1/absent:v1": the registry localhost:1 cannot be asked: error sending request for url (http://localhost:1/v2/absent/manifests/v1): client error (Connect): tcp connect error: Connection refused (os error 111); an image can be imported as well: `coracle image import localhost:1/absent:v1 FILE`
+        Warning Failed: Failed to pull image "localhost:1/absent:v1": the registry localhost:1 cannot be asked: dial tcp 127.0.0.1:1: connect: connection refused; an image can be imported as well: `coracle image import localhost:1/absent:v1 FILE`
         Warning Failed: Error: ErrImagePull
         Normal BackOff: Back-off pulling image "localhost:1/absent:v1"
         Warning Failed: Error: ImagePullBackOff
