@@ -77,7 +77,9 @@ impl Worker {
             let members = self.network.roster.electorate(self.network.me, usize::MAX);
             let Choice { members: reached, rejected } = upstreams.choose(&self.connected(&members), heard.elapsed());
             if rejected != reported {
-                rejected.iter().for_each(|id| self.report_rejection(*id));
+                for id in &rejected {
+                    self.report_rejection(*id);
+                }
                 reported = rejected;
             }
             if let Some(member) = turn.checked_rem(reached.len()).map(|index| reached[index]) {
