@@ -36,6 +36,14 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
+/// The name by which code refers to a package's library.
+fn library_name(package: &str) -> String {
+    match package {
+        "rustls-webpki" => "webpki".to_owned(),
+        _ => package.replace('-', "_"),
+    }
+}
+
 /// A dependency without a use still has to be built before its crate.
 #[test]
 fn every_dependency_is_used() {
@@ -43,7 +51,7 @@ fn every_dependency_is_used() {
         let text: String = package.targets.iter().flat_map(sources).map(|path| read(&path)).collect();
         for dependency in package.normal_dependencies() {
             let name = dependency.name.as_str();
-            let is_used = text.contains(&format!("{}::", name.replace('-', "_")));
+            let is_used = text.contains(&format!("{}::", library_name(name)));
             assert!(
                 is_used || FOR_FEATURES.contains(&(package.name.as_str(), name)),
                 "{} does not use {name}",
