@@ -11,9 +11,11 @@
 
 use std::process::ExitCode;
 
+use coracle_benches::compare::envtest;
+use coracle_benches::network::tunnel;
 use coracle_benches::{
-    Report, access, calls, client, compare, containers, cpu, definitions, deletions, deployment, envtest, jobs,
-    languages, lists, members, network, scale, scheduling, start, tunnel, wasm, writes,
+    Report, access, calls, client, compare, containers, cpu, definitions, deletions, deployment, jobs, languages,
+    lists, members, network, scale, scheduling, start, wasm, writes,
 };
 
 /// The one of the binary `coracle`.

@@ -11,9 +11,15 @@ use kube::api::{Api, DeleteParams, ObjectMeta, Patch, PatchParams, PostParams};
 use kube::core::NamespaceResourceScope;
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::controller::{Action, Controller};
-use kube::runtime::finalizer::{self, Event, finalizer};
-use kube::runtime::reflector::{self, Store};
-use kube::runtime::watcher::{self, Config, watcher};
+use kube::runtime::finalizer::{
+    Event, finalizer, {self},
+};
+use kube::runtime::reflector::{
+    Store, {self},
+};
+use kube::runtime::watcher::{
+    Config, watcher, {self},
+};
 use kube::{Client, CustomResource, KubeSchema, Resource, ResourceExt as _};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;

@@ -18,7 +18,8 @@ async fn pods(cluster: &Cluster) -> Vec<Pod> {
 /// Runs one pod of the README's server on each member.
 async fn hello(builder: ClusterBuilder, members: u64) {
     let cluster = builder.members(members).nodes(1).image("hello", HELLO).start().await.unwrap();
-    let set = "{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: hello}, spec: {selector: {matchLabels: {app: hello}},
+    let set =
+        "{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: hello}, spec: {selector: {matchLabels: {app: hello}},
         template: {metadata: {labels: {app: hello}}, spec: {containers: [{name: hello, image: hello}]}}}}";
     cluster.apply(set).await.unwrap();
     let ready = format!("numberReady={members}");

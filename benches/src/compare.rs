@@ -10,12 +10,18 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
 
-use crate::load::{self, Api, ApiConnection, Load, Writes};
-use crate::program::{self, Node};
+use crate::load::{
+    Api, ApiConnection, Load, Writes, {self},
+};
+use crate::program::{
+    Node, {self},
+};
 use crate::report::process_cpu;
 use crate::scale::{Fleet, progress};
 use crate::{Report, Target};
 
+pub mod envtest;
+pub(crate) mod etcd;
 pub mod guests;
 
 const ROUNDS: usize = 7;

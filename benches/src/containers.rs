@@ -16,9 +16,10 @@ use tokio::task::JoinSet;
 
 use crate::load::{Api, Watch};
 use crate::members::{Extras, Member, free_address};
-use crate::relay::Relay;
+use crate::network::relay::Relay;
+use crate::network::tunnel;
 use crate::report::median;
-use crate::{Report, Target, tunnel};
+use crate::{Report, Target};
 
 /// The parts of this bench; `containers` selects all.
 pub const PARTS: [&str; 3] = ["containers-start", "containers-many", "containers-tunnel"];

@@ -7,7 +7,9 @@ use coracle::Cluster;
 use coracle::api::{Method, Request, UserInfo};
 use serde_json::{Value, json};
 
-use crate::client::{self, Reads, Version, Work};
+use crate::client::{
+    Reads, Version, Work, {self},
+};
 use crate::load::Measured;
 use crate::objects::{PODS, count, post, send, until_gone};
 use crate::report::CpuTime;

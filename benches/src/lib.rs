@@ -11,7 +11,6 @@ pub mod cpu;
 pub mod definitions;
 pub mod deletions;
 pub mod deployment;
-pub mod envtest;
 pub mod jobs;
 pub mod languages;
 pub mod lists;
@@ -20,15 +19,12 @@ pub mod network;
 pub mod scale;
 pub mod scheduling;
 pub mod start;
-pub mod tunnel;
 pub mod wasm;
 pub mod writes;
 
-mod etcd;
 mod load;
 mod objects;
 mod program;
-mod relay;
 mod report;
 
 pub use report::{Report, Target};

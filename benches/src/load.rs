@@ -14,7 +14,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use crate::client::{self, Order, Version, Work};
+use crate::client::{
+    Order, Version, Work, {self},
+};
 
 /// How many bytes a value has.
 const VALUE: usize = 1 << 10;

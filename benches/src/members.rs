@@ -235,7 +235,7 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
 async fn beside_etcd(report: &mut Report, members: &[Member], directory: &Path) -> anyhow::Result<()> {
     let leader = leader(members).await?;
     let ours = writes(&members[leader].api()).await?;
-    match crate::etcd::three(directory).await {
+    match crate::compare::etcd::three(directory).await {
         Ok(peer) => {
             let theirs = writes(&peer.leader).await?;
             drop(peer);

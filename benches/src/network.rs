@@ -1,6 +1,9 @@
 //! The cost of the cluster's network. It compares a Service port with HAProxy and with no proxy. It also measures the DNS, and endpoint
 //! updates of a thousand Services. Nothing here needs Docker or root.
 
+pub(crate) mod relay;
+pub mod tunnel;
+
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

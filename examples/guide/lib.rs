@@ -1,11 +1,15 @@
 //! src/lib.rs: an operator that gives each Database a password and a server.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use k8s_openapi::api::{apps::v1::StatefulSet, core::v1::Secret};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, Patch, PatchParams, PostParams};
-use kube::runtime::{Controller, controller::Action, watcher::Config};
+use kube::runtime::Controller;
+use kube::runtime::controller::Action;
+use kube::runtime::watcher::Config;
 use kube::{Client, CustomResource, Resource as _, ResourceExt as _};
 use serde_json::{from_value, json};
 

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use coracle_api::yaml;
+use coracle_api::codec::yaml;
 use expect_test::expect;
 use serde_json::{Value, json};
 

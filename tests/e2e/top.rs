@@ -2,9 +2,8 @@
 
 use serde_json::json;
 
-use crate::containers;
 use crate::harness::{Cluster, Docker, Options, User, eventually, machines};
-use crate::tests;
+use crate::{containers, tests};
 
 tests! {
     a_resumed_watch_sees_the_leases_of_new_and_deleted_nodes: [Members(2)],

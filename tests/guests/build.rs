@@ -1,9 +1,8 @@
 //! Locates the WIT files of the guests. WASI's come with the workspace's wasmtime crates, and the others are in the folder `wit`.
 
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 /// A crate and where its descriptions lie; dependencies come first.
 const SHIPPED: [(&str, &str); 3] = [

@@ -6,7 +6,7 @@ use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::fields::parse;
+use crate::codec::fields::parse;
 use crate::json::{items, strings};
 use crate::{ObjectKey, Uid};
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Map, Value};
 
-use crate::fields::{Layout, Parts, depth, first_value, parse};
+use crate::codec::fields::{Layout, Parts, depth, first_value, parse};
 use crate::{Fields, Gvk, Metadata, ObjectKey, Outline, Revision, write_canonical_json};
 
 /// The values of an object's selectable fields beyond name and namespace (`spec.nodeName`, `status.phase`, ...). The

@@ -34,8 +34,8 @@ macro_rules! shape {
     ($a:lifetime, time) => { Option<Timestamp> };
     ($a:lifetime, quantity) => { Option<Quantity> };
     ($a:lifetime, json) => { &$a Value };
-    ($a:lifetime, Taint) => { crate::taint::Taint };
-    ($a:lifetime, Toleration) => { crate::taint::Toleration };
+    ($a:lifetime, Taint) => { crate::workload::taint::Taint };
+    ($a:lifetime, Toleration) => { crate::workload::taint::Toleration };
     ($a:lifetime, [$item:tt]) => { List<$a, shape!($a, $item)> };
     ($a:lifetime, $name:ident) => { $name<$a> };
 }

@@ -3,6 +3,7 @@
 //! Stored bytes are spliced, not decoded, wherever the form allows it.
 
 mod indent;
+pub(crate) mod listing;
 pub(crate) mod scale;
 mod table;
 
@@ -14,7 +15,7 @@ use coracle_base::Now;
 use coracle_kinds::rules::Rules;
 use serde_json::Value;
 
-use crate::custom::Custom;
+use crate::extension::custom::Custom;
 use crate::request::negotiate::{Encoding, Form, Media};
 
 /// From this size on, in stored bytes, a list is written while it is sent.
@@ -252,5 +253,5 @@ pub(crate) fn warning(text: &str) -> String {
 
 fn yaml(json: &[u8]) -> Vec<u8> {
     let value: Value = serde_json::from_slice(json).unwrap_or_default();
-    coracle_api::yaml::to_string(&value).into_bytes()
+    coracle_api::codec::yaml::to_string(&value).into_bytes()
 }

@@ -4,7 +4,8 @@
 
 mod policy;
 
-use coracle_api::{Body, Registry, Request, Status, UserInfo, yaml};
+use coracle_api::codec::yaml;
+use coracle_api::{Body, Registry, Request, Status, UserInfo};
 use coracle_base::Timestamp;
 use coracle_kinds::authorize::{Access, Attributes, Decision, effective_user};
 use coracle_store::View;
@@ -13,7 +14,9 @@ use serde_json::{Map, Value, json};
 
 use crate::options::ServerOptions;
 use crate::request::Verb;
-use crate::request::path::{self, Target};
+use crate::request::path::{
+    Target, {self},
+};
 use crate::route::resource_attributes;
 pub use policy::{Level, Policy, Stage};
 
@@ -231,7 +234,7 @@ fn body(request: &Request) -> Option<Value> {
     };
     let media = request.content_type.as_deref().unwrap_or_default();
     if media.contains("protobuf") {
-        return crate::decode::any(&Registry::builtin(), bytes);
+        return crate::request::decode::any(&Registry::builtin(), bytes);
     }
     if media.contains("yaml") { yaml::parse(bytes).ok() } else { serde_json::from_slice(bytes).ok() }
 }

@@ -12,12 +12,12 @@ use coracle_store::View;
 
 use crate::admission::matching::Target;
 use crate::answer::Presenter;
-use crate::custom::Custom;
-use crate::node_lease::Heartbeats;
+use crate::derived::node_lease::Heartbeats;
+use crate::extension::custom::Custom;
+use crate::extension::webhook::Calls;
 use crate::options::ServerOptions;
 use crate::request::ResourcePath;
 use crate::request::negotiate::Encoding;
-use crate::webhook::Calls;
 
 /// The audit annotations of a request, by key.
 pub(crate) type Annotations = Vec<(std::borrow::Cow<'static, str>, String)>;

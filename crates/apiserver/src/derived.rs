@@ -1,5 +1,8 @@
 //! Objects that the server derives for GET and LIST. It stores none of them, so they cost no write and appear in no watch.
 
+pub(crate) mod metrics;
+pub(crate) mod node_lease;
+
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -10,8 +13,8 @@ use coracle_kinds::builtin::ADDRESSES;
 use coracle_store::View;
 use serde_json::json;
 
-use crate::aggregator::local;
 use crate::context::Context;
+use crate::extension::aggregator::local;
 
 /// The derived objects of the request's resource. A stored object of the same name takes the place of one.
 pub(crate) fn objects(context: &Context<'_>, view: &View) -> Vec<Arc<Object>> {

@@ -2,8 +2,9 @@
 
 mod aggregated;
 mod legacy;
+pub(crate) mod openapi;
 
-use coracle_api::{Method, Registry, Request, Response, Status, openapi};
+use coracle_api::{Method, Registry, Request, Response, Status};
 
 use crate::answer::value_response;
 use crate::options::ServerOptions;
@@ -67,7 +68,7 @@ fn wants_aggregated(request: &Request) -> bool {
 
 fn aggregated(registry: &Registry, request: &Request, core: bool) -> Response {
     let body = aggregated::list(registry, core).to_string();
-    let etag = format!("\"{}\"", openapi::hash(body.as_bytes()));
+    let etag = format!("\"{}\"", coracle_api::openapi::hash(body.as_bytes()));
     let headers = vec![
         ("content-type", AGGREGATED.to_owned()),
         ("etag", etag.clone()),

@@ -17,16 +17,16 @@ use coracle_store::{Applied, Refused, Transaction, View};
 use self::collection::Collection;
 use self::retries::Retries;
 use crate::answer::ListMeta;
-use crate::callout::{Asked, Callout};
+use crate::answer::listing::Listing;
 use crate::context::{Annotations, Routed, Run};
-use crate::listing::Listing;
-use crate::node_lease::Heartbeats;
+use crate::derived::node_lease::Heartbeats;
+use crate::extension::callout::{Asked, Callout};
+use crate::extension::webhook::{Calls, WebhookOutcome};
 use crate::options::ServerOptions;
 use crate::proposal::{Finish, Proposal};
 use crate::step::Step;
 use crate::tunnel::TunnelSpec;
 use crate::watcher::Watcher;
-use crate::webhook::{Calls, WebhookOutcome};
 use crate::{answer, error, route};
 
 /// How long after its first wait a request may begin another. Kubernetes waits about as long for the ServiceAccount `default`.

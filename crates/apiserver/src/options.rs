@@ -7,7 +7,7 @@ use coracle_kinds::strategy::{Components, Ranges, X509Parser};
 use coracle_store::View;
 
 use crate::admission::index::AdmissionIndex;
-use crate::openapi::OpenApi;
+use crate::discovery::openapi::OpenApi;
 
 /// Settings of the API server.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub struct ServerOptions {
     /// The authority that signs the front proxy's certificate, PEM. Empty where the driver reaches no aggregated API server.
     pub front_proxy_ca_certificate: String,
     /// The discovery documents of aggregated API servers.
-    pub documents: Arc<crate::aggregator::Documents>,
+    pub documents: Arc<crate::extension::aggregator::Documents>,
     /// The public keys of the cluster's ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
     pub token_keys: String,
     /// The address that clients reach the server by, as `host:port`, for discovery.
@@ -52,7 +52,7 @@ impl Default for ServerOptions {
             git_version: concat!("v1.36.0+coracle.", env!("CARGO_PKG_VERSION")).into(),
             ranges: Ranges::default(),
             components: Components::default(),
-            issuer: crate::service_account::ISSUER.into(),
+            issuer: crate::auth::service_account::ISSUER.into(),
             max_body: 3 << 20,
             max_namespace_bytes: 256 << 20,
             memory: None,

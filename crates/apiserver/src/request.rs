@@ -2,6 +2,7 @@
 //!
 //! Nothing here looks at a view or at a body.
 
+pub(crate) mod decode;
 pub(crate) mod info;
 pub(crate) mod labels;
 pub(crate) mod negotiate;

@@ -2,21 +2,27 @@
 
 use std::sync::Arc;
 
-use coracle_api::aggregation::METRICS_GROUP;
+use coracle_api::cluster::aggregation::METRICS_GROUP;
 use coracle_api::manifest::Stage;
 use coracle_api::{FieldSelector, Request, Resource, Response, Status, UserInfo};
 use coracle_kinds::authorize::{Access, Attributes, ResourceAttributes, effective_user};
 use coracle_kinds::builtin;
 use coracle_store::View;
 
+use crate::auth::{openid, review};
 use crate::context::{Context, Routed, Run};
-use crate::custom::Custom;
+use crate::derived::metrics;
+use crate::discovery::openapi;
+use crate::extension::custom::Custom;
+use crate::extension::{aggregator, custom};
 use crate::options::ServerOptions;
 use crate::request::Verb;
 use crate::request::negotiate::{Encoding, Shown, negotiate};
-use crate::request::path::{self, ResourcePath, Target};
+use crate::request::path::{
+    ResourcePath, Target, {self},
+};
 use crate::step::Step;
-use crate::{aggregator, custom, discovery, health, metrics, openapi, openid, review, store_quota, subresource, verb};
+use crate::{discovery, health, store_quota, subresource, verb};
 
 /// Whether a client may make a request, judged by its path, query and headers. A driver that asks this first need not read the body of
 /// a request that is refused.

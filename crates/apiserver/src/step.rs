@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_api::{Object, ObjectKey, Response, Revision};
 
 use crate::answer::ListMeta;
-use crate::callout::{Asked, Callout};
+use crate::extension::callout::{Asked, Callout};
 use crate::proposal::Proposal;
 use crate::tunnel::TunnelSpec;
 use crate::watcher::Watcher;

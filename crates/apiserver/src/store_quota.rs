@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coracle_api::cluster::settings::{CLUSTERS, NAME};
 use coracle_api::resources::{ENDPOINT_SLICES, EVENTS, NODES};
-use coracle_api::settings::{CLUSTERS, NAME};
 use coracle_api::{Method, ObjectKey, Status, UserInfo};
 use coracle_kinds::authorize::node;
 use coracle_store::{Transaction, View, stored_size};

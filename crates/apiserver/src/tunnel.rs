@@ -83,7 +83,7 @@ pub enum TunnelSpec {
     /// The request itself, passed on to an aggregated API server.
     Aggregated {
         /// The server.
-        backend: crate::aggregator::Backend,
+        backend: crate::extension::aggregator::Backend,
         /// The user to name to it, after impersonation.
         user: Box<coracle_api::UserInfo>,
         /// The body of the request.

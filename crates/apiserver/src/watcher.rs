@@ -19,10 +19,12 @@ use coracle_store::{Change, View};
 use self::custom::Converter;
 use crate::answer::Presenter;
 use crate::context::Context;
-use crate::node_lease::{self, Heartbeats};
+use crate::derived::node_lease::{
+    Heartbeats, {self},
+};
+use crate::extension::webhook::Calls;
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
-use crate::webhook::Calls;
 use crate::{answer, error};
 
 /// At most this many events in one poll: a slow client's backlog is sent in slices, so that no poll takes long.

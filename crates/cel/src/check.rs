@@ -3,7 +3,9 @@
 use crate::error::{ISSUES_MAX, Issue};
 use crate::node::{Access, Literal, Node, Select};
 use crate::parse::{Expr, Form, parse};
-use crate::types::{self, Kind, unescape};
+use crate::types::{
+    Kind, unescape, {self},
+};
 use crate::value::Val;
 use crate::{CompileError, Env, Program, Type};
 

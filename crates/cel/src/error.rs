@@ -1,6 +1,8 @@
 //! The errors of compilation and evaluation, in the words of Kubernetes and cel-go.
 
-use std::fmt::{self, Write as _};
+use std::fmt::{
+    Write as _, {self},
+};
 
 /// A compilation reports at most this many issues, as cel-go does.
 pub(crate) const ISSUES_MAX: usize = 100;

@@ -16,10 +16,11 @@ use kube::config::{AuthInfo, Config};
 use serde_json::Value;
 
 use crate::args::Which;
-use crate::caller;
-use crate::kubeconfig::{self, Entry};
-use crate::server_file;
+use crate::kubeconfig::{
+    Entry, {self},
+};
 use crate::terminal::note;
+use crate::{caller, server_file};
 
 /// macOS has other data folders, also for root.
 const MACOS: bool = cfg!(target_os = "macos");
@@ -351,5 +352,5 @@ fn certificates(pem: &str) -> Result<Vec<Vec<u8>>> {
 
 /// Percent-encodes a query's value.
 pub(crate) fn encode(text: &str) -> String {
-    coracle::api::percent::encode(text, "-._~/:")
+    coracle::api::codec::percent::encode(text, "-._~/:")
 }

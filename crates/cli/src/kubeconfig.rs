@@ -11,14 +11,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use coracle::api::yaml;
+use coracle::api::codec::yaml;
 use coracle_disk::NewFile;
 use coracle_os::process::is_running;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::caller;
-use crate::server_file;
+use crate::{caller, server_file};
 
 /// The name of the cluster, the user and the context, unless another cluster has it.
 pub(crate) const CONTEXT: &str = "coracle";

@@ -4,11 +4,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use coracle::program::{self, Report, Verb};
+use coracle::program::{
+    Report, Verb, {self},
+};
 use coracle::{Applied, ApplyOptions, Manifest};
 use sha2::{Digest as _, Sha256};
 
-use crate::connection::{self, Connection};
+use crate::connection::{
+    Connection, {self},
+};
 use crate::terminal::say;
 
 /// The objects and images read from the manifests.

@@ -35,7 +35,7 @@ pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
 pub(crate) fn data(output: Output, documents: &[serde_json::Value]) {
     let text = match output {
         Output::Json => documents.iter().map(|document| format!("{document:#}")).collect::<Vec<_>>().join("\n"),
-        Output::Yaml => documents.iter().map(coracle::api::yaml::to_string).collect::<Vec<_>>().join("---\n"),
+        Output::Yaml => documents.iter().map(coracle::api::codec::yaml::to_string).collect::<Vec<_>>().join("---\n"),
     };
     say(text.trim_end());
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use coracle_api::resources::NODES;
-use coracle_api::taint::Taint;
 use coracle_api::typed::{FromJson, List, READY};
+use coracle_api::workload::taint::Taint;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde::Deserialize;

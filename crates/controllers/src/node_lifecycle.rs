@@ -4,14 +4,16 @@
 //! heartbeats yet, so every node gets a whole grace period from then, and again after the clock jumped. A node that is heard of
 //! again reports its own conditions; this controller never writes that one is ready.
 
+pub(crate) mod taint_eviction;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::settings::SETTINGS;
-use coracle_api::taint::{NOT_READY, Taint, UNREACHABLE, UNSCHEDULABLE};
 use coracle_api::typed::{Condition, FromJson, Node, READY};
+use coracle_api::workload::taint::{NOT_READY, Taint, UNREACHABLE, UNSCHEDULABLE};
 use coracle_api::{Fields, Object, ObjectKey, Revision, Uid};
 use coracle_base::{Instant, Now};
 use coracle_store::{Change, View};

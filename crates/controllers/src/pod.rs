@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coracle_api::pod::is_terminal;
-use coracle_api::quota::Usage;
+use coracle_api::cluster::quota::Usage;
 use coracle_api::resources::PODS;
 use coracle_api::typed::READY;
+use coracle_api::workload::pod::is_terminal;
 use coracle_api::{DecodeError, Object, Uid};
 use coracle_base::Timestamp;
 use serde::{Deserialize, Deserializer};

@@ -1,7 +1,7 @@
 //! The objects that pods need in every namespace: the ServiceAccount `default` and the cluster's root certificate.
 
+use coracle_api::cluster::settings::{CLUSTERS, NAME};
 use coracle_api::resources::{CONFIG_MAPS, NAMESPACES, SERVICE_ACCOUNTS};
-use coracle_api::settings::{CLUSTERS, NAME};
 use coracle_api::typed::ConfigMap;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;

@@ -7,10 +7,10 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use coracle_api::registry::Registry;
-use coracle_api::resources as r;
 use coracle_api::typed::Volume;
 use coracle_api::{
-    Attributes, GroupResource, Gvk, Metadata, ObjectKey, Reason, Response, Revision, Status, canonical_json, storage,
+    Attributes, GroupResource, Gvk, Metadata, ObjectKey, Reason, Response, Revision, Status, canonical_json,
+    resources as r, storage,
 };
 use coracle_base::{Instant, Now, Timestamp};
 use coracle_store::{Change, Entry, Store, StoreOptions, Transaction, View, Write as StoreWrite};

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use coracle_api::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
+use coracle_api::annotations::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
 use coracle_api::{Request, Response, Status};
 use coracle_apiserver::{Callout, Heartbeats, ServerOptions, TunnelSpec};
 use coracle_base::Rng;

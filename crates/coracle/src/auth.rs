@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_api::{Reason, Status, UserInfo};
 use coracle_apiserver::Callout;
-use coracle_apiserver::service_account;
+use coracle_apiserver::auth::service_account;
 use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -74,7 +74,7 @@ impl Authenticator {
 
 #[cfg(test)]
 mod tests {
-    use coracle_apiserver::service_account::ISSUER;
+    use coracle_apiserver::auth::service_account::ISSUER;
     use coracle_store::{Store, StoreOptions};
 
     use super::*;

@@ -5,7 +5,9 @@
 pub(crate) mod parts;
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::{
+    Read, {self},
+};
 use std::path::{Path, PathBuf};
 
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
@@ -22,11 +24,15 @@ use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
 use serde_json::Value;
 
 use self::parts::Part;
-use crate::claims::{self, VOLUMES};
+use crate::claims::{
+    VOLUMES, {self},
+};
 use crate::identity::Identity;
 use crate::images::{IMAGE_BYTES_MAX, ImageDirectory};
 use crate::tls::random_token;
-use crate::volumes::{self, archive};
+use crate::volumes::{
+    archive, {self},
+};
 use crate::{Error, ErrorKind};
 
 /// The id of a restored cluster's only member.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::settings::PodSecurityLevel;
+use coracle_api::cluster::settings::PodSecurityLevel;
 use coracle_node::Capacity;
 use coracle_node::fake::Script;
 

@@ -2,10 +2,8 @@
 //!
 //! A file beside each folder names its claim. So the list also has folders that the cluster has forgotten.
 
-use std::fmt;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
 
 use crate::Error;
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
-use coracle_api::scale_to_zero::COMPONENT;
+use coracle_api::annotations::scale_to_zero::COMPONENT;
 use coracle_api::{Request, Uid};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Now, Rng};

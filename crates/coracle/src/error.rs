@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_api::Status;
-use coracle_api::yaml::Position;
+use coracle_api::codec::yaml::Position;
 use serde::{Deserialize, Serialize};
 
 /// An error of a cluster: readable lines with the cause first, and a kind to match on.

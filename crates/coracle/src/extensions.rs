@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle_api::{Body, Reason, Request, Response, Status};
-use coracle_apiserver::aggregator::{Backend, FRONT_PROXY, Probe, Sweep};
+use coracle_apiserver::extension::aggregator::{Backend, FRONT_PROXY, Probe, Sweep};
 use coracle_apiserver::{TunnelSpec, WebhookCall, WebhookOutcome, WebhookScript};
 use coracle_engine::Answer;
 use coracle_engine::member_controller::{Availability, SweepCall, Sweeper};
@@ -139,7 +139,7 @@ async fn call_for_sweep(api: &ApiServer, call: SweepCall) -> WebhookOutcome {
 }
 
 fn to_http(request: &Request) -> Result<http::Request<bytes::Bytes>, http::Error> {
-    let escaped = |text: &str| coracle_api::percent::encode(text, "/-._*");
+    let escaped = |text: &str| coracle_api::codec::percent::encode(text, "/-._*");
     let query: Vec<_> = request.query.iter().map(|(name, value)| format!("{name}={}", escaped(value))).collect();
     let mut sent = http::Request::builder()
         .method(format!("{:?}", request.method).to_uppercase().as_str())

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody as _};
-use coracle_api::{Method, Registry, Request, Status, UserInfo, percent};
+use coracle_api::codec::percent;
+use coracle_api::{Method, Registry, Request, Status, UserInfo};
 use coracle_apiserver::rbac::check_request;
 use coracle_apiserver::{RequestLabels, TunnelSpec};
 use coracle_engine::{Answer, Published as _, unavailable};

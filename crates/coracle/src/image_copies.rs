@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api::images::{ClusterImage, IMAGES, ImageVersion};
+use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageVersion};
 use coracle_engine::Published as _;
 use coracle_engine::member_controller::{
     Context, ImageCall, ImageCopies, ImageStep, LocalImage, Occasion, compare_image, ready_nodes, trusted_nodes,
@@ -29,7 +29,9 @@ use tokio::time::timeout;
 
 use self::store::Store;
 use crate::reconciler::Reconciler;
-use crate::transfer::{self, Chunks, IMAGE_CONTENTS, IMAGE_OFFER, Link};
+use crate::transfer::{
+    Chunks, IMAGE_CONTENTS, IMAGE_OFFER, Link, {self},
+};
 
 /// How many images a node fetches from other members at one time. A WebAssembly image is whole in memory meanwhile.
 const FETCHES_MAX: usize = 2;
@@ -44,7 +46,7 @@ const ROUNDS_MAX: u32 = 32;
 pub(crate) fn restored_file(directory: &Path, checksum: &str) -> PathBuf {
     directory
         .join("restored-images")
-        .join(format!("{}.tar", coracle_api::percent::encode(checksum.replace(':', "-"), "-")))
+        .join(format!("{}.tar", coracle_api::codec::percent::encode(checksum.replace(':', "-"), "-")))
 }
 
 /// The image stores of this process's nodes.

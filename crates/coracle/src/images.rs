@@ -3,7 +3,7 @@
 #[cfg(feature = "wasm")]
 mod stores;
 
-use coracle_api::images::ClusterImage;
+use coracle_api::cluster::images::ClusterImage;
 use coracle_api::{Reason, Status};
 use serde::{Deserialize, Serialize};
 
@@ -107,8 +107,7 @@ mod wasm {
 
     use bytes::Bytes;
     use coracle_images::Registries;
-    use coracle_runtime::RuntimeHost;
-    use coracle_runtime::canonical_image_name;
+    use coracle_runtime::{RuntimeHost, canonical_image_name};
     use coracle_runtime_wasm::{Interface, NodeMemory, Placement, WasmOptions, WasmRuntime};
     use futures_util::Stream;
     use ring::digest::{SHA256, digest};
@@ -397,7 +396,9 @@ mod wasm {
 }
 
 #[cfg(feature = "wasm")]
-pub(crate) use wasm::{Images, start as start_wasm};
+pub(crate) use wasm::Images;
+#[cfg(feature = "wasm")]
+pub(crate) use wasm::start as start_wasm;
 
 /// Without a runtime there is no store.
 #[cfg(not(feature = "wasm"))]

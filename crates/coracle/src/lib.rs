@@ -130,10 +130,22 @@ pub use recovery::{Recovered, delete_data, recover, rotate_keys};
 #[cfg(feature = "wasm")]
 pub use registries::Registries;
 #[cfg(feature = "client")]
-pub use testing::{ClientRequest, Objects, Search, SearchFailure, SearchSummary, TestClient};
+pub use testing::ClientRequest;
+#[cfg(feature = "client")]
+pub use testing::Objects;
+#[cfg(feature = "client")]
+pub use testing::Search;
+#[cfg(feature = "client")]
+pub use testing::SearchFailure;
+#[cfg(feature = "client")]
+pub use testing::SearchSummary;
+#[cfg(feature = "client")]
+pub use testing::TestClient;
 
 /// The connections and the HTTP client of the host and of its functions.
-pub use coracle_runtime_function::{Connection, HttpClient};
+pub use coracle_runtime_function::Connection;
+/// The connections and the HTTP client of the host and of its functions.
+pub use coracle_runtime_function::HttpClient;
 
 /// The key or passphrase that opens a backup.
 ///
@@ -163,7 +175,7 @@ pub use coracle_disk::BackupKey;
 /// assert!(error.to_string().contains("violates PodSecurity"));
 /// # Ok(()) }
 /// ```
-pub use coracle_api::settings::PodSecurityLevel;
+pub use coracle_api::cluster::settings::PodSecurityLevel;
 
 /// The scripted behaviour of containers on fake nodes.
 ///

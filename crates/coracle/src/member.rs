@@ -35,7 +35,9 @@ use crate::auth::Authenticator;
 use crate::brain::{Brain, Disk, Waits};
 use crate::builder::ClusterBuilder;
 use crate::clock::Clock;
-use crate::data_plane::{self, Ways, WeakApi};
+use crate::data_plane::{
+    Ways, WeakApi, {self},
+};
 use crate::extensions::Extensions;
 use crate::fault::injector::Injector;
 use crate::http::fair::PriorityLevels;

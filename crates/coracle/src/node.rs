@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, RwLock};
 
 use coracle_api::{Response, Uid};
-use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput, removed_node};
+use coracle_engine::membership::removed_node;
+use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput};
 use coracle_node::fake::Script;
 use coracle_node::{Input, NodeAgent};
 use coracle_raft::MemberId;
@@ -21,7 +22,9 @@ use crate::images::Images;
 use crate::logs::LogStore;
 use crate::metrics::Metrics;
 use crate::replica::has_state;
-use crate::usage::{self, Book};
+use crate::usage::{
+    Book, {self},
+};
 use crate::volumes::VolumeNodes;
 
 mod checkpoint;
@@ -34,7 +37,11 @@ mod runtimes;
 pub(crate) use checkpoint::Keeper;
 pub(crate) use host::Host;
 #[cfg(feature = "docker")]
-pub(crate) use runtimes::{Known, Part, Runtimes};
+pub(crate) use runtimes::Known;
+#[cfg(feature = "docker")]
+pub(crate) use runtimes::Part;
+#[cfg(feature = "docker")]
+pub(crate) use runtimes::Runtimes;
 
 /// Gives other parts of the process each node's runtime, by the node's name.
 #[derive(Debug, Default)]

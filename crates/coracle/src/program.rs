@@ -7,7 +7,9 @@ use serde_json::Value;
 
 pub use crate::backup::claim_in_backup;
 pub use crate::claims::{LocalVolume, local_volumes, shell_word};
-use crate::condition::{self, Progress};
+use crate::condition::{
+    Progress, {self},
+};
 #[cfg(feature = "docker")]
 pub use crate::data_plane::help_host_network;
 pub use crate::images::{Image, ImageDetails, ImageDirectory, ImageRecord};

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use coracle_api::images::{ClusterImage, IMAGES};
+use coracle_api::cluster::images::{ClusterImage, IMAGES};
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::attribute;
 use coracle_disk::{DataDirectory, LogFile, MARK, Remedy, begin_anew, lock};

@@ -97,7 +97,7 @@ impl Registries {
     }
 
     fn parse(text: &[u8]) -> Result<Self, String> {
-        let value = coracle_api::yaml::parse(text).map_err(|error| error.to_string())?;
+        let value = coracle_api::codec::yaml::parse(text).map_err(|error| error.to_string())?;
         let file: Option<File> = serde_json::from_value(value).map_err(|error| error.to_string())?;
         let File { mirrors, configs } = file.unwrap_or_default();
         let mut registries = coracle_images::Registries::default();

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::NODES;
+use coracle_engine::MemberRecord;
 use coracle_engine::member_controller::RemovedNodes;
-use coracle_engine::{MemberRecord, removed_node};
+use coracle_engine::membership::removed_node;
 use coracle_store::{Entry, Store, Transaction, View};
 use futures_util::stream;
 

@@ -1,6 +1,6 @@
 //! Reads and writes the cluster-wide settings in the replicated state.
 
-use coracle_api::settings::{ClusterSettings, SettingsObject};
+use coracle_api::cluster::settings::{ClusterSettings, SettingsObject};
 use coracle_api::{Attributes, Status, canonical_json};
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::Value;

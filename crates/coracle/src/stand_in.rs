@@ -8,7 +8,9 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use crate::tls::{self, Authority};
+use crate::tls::{
+    Authority, {self},
+};
 use crate::{Error, ErrorKind};
 
 /// A test suite's settings for its API server. Such a cluster opens no port of a Service, because suites run side by side.

@@ -1,13 +1,17 @@
 //! Streams of images and volumes between members, and between async code and the threads that use the disk.
 
 use std::fmt;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{
+    BufWriter, Read, Write, {self},
+};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_api::percent;
+use coracle_api::codec::percent;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::{
+    BoxStream, {self},
+};
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::Method;
 use tokio::sync::mpsc;

@@ -14,7 +14,9 @@ use coracle_api::resources::PODS;
 use coracle_api::{ObjectKey, Reason, Status, Uid, UserInfo};
 use coracle_apiserver::{LogOptions, SessionStreams, TunnelSpec};
 use coracle_network::dialer::is_fake;
-use coracle_network::tunnel::{self, port_forward, proxy, session};
+use coracle_network::tunnel::{
+    port_forward, proxy, session, {self},
+};
 use coracle_raft::MemberId;
 use coracle_runtime::{SessionKind, SessionSpec};
 use futures_util::future::BoxFuture;
@@ -23,12 +25,13 @@ use http::Response;
 use http::request::Parts;
 use serde_json::Value;
 
-use crate::http::HttpServer;
-use crate::http::Outside;
 use crate::http::fair::StreamPermit;
+use crate::http::{HttpServer, Outside};
 use crate::logs::{Instance, LogQuery, LogStore};
 use crate::peers::{Network, Peers};
-use crate::transfer::{self, Chunks, Remote};
+use crate::transfer::{
+    Chunks, Remote, {self},
+};
 
 /// The WebSocket subprotocols of a log: bytes, or text for browsers. A client that names nothing gets bytes.
 const LOG_PROTOCOLS: [&str; 2] = ["binary.k8s.io", BASE64_LOG];

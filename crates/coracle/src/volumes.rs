@@ -4,7 +4,9 @@ pub(crate) mod archive;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{self, Seek as _, SeekFrom, Write as _};
+use std::io::{
+    Seek as _, SeekFrom, Write as _, {self},
+};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
@@ -20,9 +22,13 @@ use futures_util::{TryFutureExt as _, stream};
 use http::Method;
 use tempfile::TempDir;
 
-use crate::claims::{self, VOLUMES};
+use crate::claims::{
+    VOLUMES, {self},
+};
 use crate::reconciler::Reconciler;
-use crate::transfer::{self, Chunks, Link, VOLUME_FILES, blocking};
+use crate::transfer::{
+    Chunks, Link, VOLUME_FILES, blocking, {self},
+};
 
 /// The folders of a data directory for files on their way into a volume, for the archives of restores, and for the marks of the
 /// volumes that `snapshot restore` has made.

@@ -5,12 +5,16 @@
 //! caller fills the further sections, which may be larger than memory. Each piece is bound to the head, its number, and what it ends.
 //! So the reader notices every change, gap, cut and mixture. The key of a backup opens the whole cluster.
 
-use std::io::{self, Read};
+use std::io::{
+    Read, {self},
+};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{
+    Damage, {self},
+};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 

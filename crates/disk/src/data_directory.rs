@@ -8,16 +8,22 @@ use std::sync::Arc;
 
 use coracle_raft::MemberId;
 
-use crate::files::{self, Files, folder_of, machine, make_folders};
+use crate::files::{
+    Files, folder_of, machine, make_folders, {self},
+};
 use crate::seal::{Sealer, random};
 use crate::wal::snapshot_file;
 use crate::{Error, ErrorKind, Remedy, durable};
 
 mod whole;
 
-pub use whole::{check_vacant, create_whole, delete_data, lock_members, rotate_keys};
 #[cfg(test)]
-pub(crate) use whole::{create_whole_on, delete_data_on, rotate_keys_on};
+pub(crate) use whole::create_whole_on;
+#[cfg(test)]
+pub(crate) use whole::delete_data_on;
+#[cfg(test)]
+pub(crate) use whole::rotate_keys_on;
+pub use whole::{check_vacant, create_whole, delete_data, lock_members, rotate_keys};
 
 /// The file that says where the keys are.
 const POINTER: &str = "key-file";

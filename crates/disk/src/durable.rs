@@ -2,9 +2,8 @@
 //!
 //! After a power cut a reader finds the old file or the new one, each whole. A path has one writer at a time.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use crate::files::{Access, File, Files, Machine, create, folder_of, make_folders};
 

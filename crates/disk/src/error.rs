@@ -1,8 +1,7 @@
 //! The errors of a member's files.
 
-use std::fmt;
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 /// An error of the disk or of its data: one readable line, and a kind to match on.
 #[derive(Debug)]

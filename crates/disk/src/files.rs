@@ -3,8 +3,12 @@
 //! A name is durable after [`Files::sync_folder`], the bytes of a file after [`File::sync`]: POSIX promises no more.
 
 use std::fmt::Debug;
-use std::fs::{self, OpenOptions, TryLockError};
-use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::fs::{
+    OpenOptions, TryLockError, {self},
+};
+use std::io::{
+    ErrorKind, Read, Seek, Write, {self},
+};
 use std::path::Path;
 use std::sync::Arc;
 

@@ -1,9 +1,8 @@
 //! Files of a node's state: private folders, and files that need not survive a power cut. [`crate::write_file`] writes the lasting ones.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, io};
 
 /// Tells files apart that this process writes at the same time.
 static NEXT: AtomicU64 = AtomicU64::new(0);

@@ -13,7 +13,9 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::{hmac, pbkdf2};
 use sha2::{Digest as _, Sha256};
 
-use crate::files::{self, Files};
+use crate::files::{
+    Files, {self},
+};
 use crate::{Error, ErrorKind, Remedy, durable};
 
 /// The layout of a sealed text; a newer one is refused.

@@ -4,13 +4,12 @@
 //! and only then named in the log. Every record and every snapshot is sealed, and bound to its place.
 
 use std::collections::VecDeque;
-use std::fmt;
-use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use coracle_raft::{HardState, MemberId, PersistId, Restored, SnapshotMark, SnapshotPointer, WalBatch};

@@ -11,7 +11,7 @@ use coracle_api::resources::{
 };
 use coracle_api::{GroupResource, ObjectKey, storage};
 use coracle_apiserver::ServerOptions;
-use coracle_apiserver::aggregator::FRONT_PROXY;
+use coracle_apiserver::extension::aggregator::FRONT_PROXY;
 use coracle_controllers::Action;
 use coracle_store::View;
 use serde_json::{Value, json};

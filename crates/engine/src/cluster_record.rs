@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-pub use coracle_api::settings::CLUSTERS;
-use coracle_api::settings::NAME;
+pub use coracle_api::cluster::settings::CLUSTERS;
+use coracle_api::cluster::settings::NAME;
 use coracle_api::{Attributes, Object, ObjectKey, canonical_json};
 use coracle_raft::MemberId;
 use coracle_store::{Precondition, Transaction, View, Write};

@@ -8,19 +8,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Revision;
-use coracle_api::settings::{ClusterSettings, SettingsObject};
+use coracle_api::cluster::settings::{ClusterSettings, SettingsObject};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_controllers::{Controller, Manager};
 use coracle_raft as raft;
 use coracle_store::{Entry, Store, StoreOptions, View};
 
-use crate::autopilot::{self, Autopilot, AutopilotOptions};
 use crate::feature_level::{Levels, OWN_PROPOSAL};
 use crate::forward::{Accepted, Forwards};
-use crate::key_value_gc::Removal;
 use crate::leader::Leader;
-use crate::members::{MEMBERS, MemberRecord, Wants};
+use crate::leader::key_value_gc::Removal;
+use crate::membership::autopilot::{
+    Autopilot, AutopilotOptions, {self},
+};
+use crate::membership::members::{MEMBERS, MemberRecord, Wants};
 use crate::quorum::QuorumMonitor;
 use crate::reserve::Reserve;
 use crate::statistics::{Counts, Statistics};

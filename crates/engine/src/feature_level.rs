@@ -12,7 +12,7 @@ use coracle_raft::MemberId;
 
 use crate::cluster_record::{CLUSTERS, ClusterRecord};
 use crate::control_plane::ControlPlane;
-use crate::members::{MEMBERS, MemberRecord};
+use crate::membership::members::{MEMBERS, MemberRecord};
 use crate::{Input, Output, ProposalId};
 
 /// This program's level. It rises with every version that writes data which its predecessor cannot read.

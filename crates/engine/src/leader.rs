@@ -2,14 +2,18 @@
 //!
 //! This state ends with the leadership. A new leader resyncs from its view.
 
+pub(crate) mod action;
+pub(crate) mod key_value_gc;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::annotations::scale_to_zero;
 use coracle_api::events::{EventRecorder, EventType};
 use coracle_api::registry::Registry;
 use coracle_api::resources::EVENTS;
-use coracle_api::{ObjectKey, Reason, Request, Response, Revision, Status, UserInfo, scale_to_zero};
+use coracle_api::{ObjectKey, Reason, Request, Response, Revision, Status, UserInfo};
 use coracle_apiserver::ServerOptions;
 use coracle_base::{Instant, Now, Rng, TokenBucket};
 use coracle_controllers::{
@@ -20,8 +24,8 @@ use coracle_scheduler::{Decision, Scheduler, SchedulerEvent, SeriesRecorder};
 use coracle_store::{Change, View};
 use serde_json::Value;
 
-use crate::action::{self, ActionId};
 use crate::bootstrap;
+use crate::leader::action::ActionId;
 
 /// How many keys are reconciled in one step, and how many pods are placed: a step stays under a millisecond.
 const RECONCILES_PER_STEP: usize = 8;

@@ -3,8 +3,6 @@
 //! The engine only routes: consensus decides in `raft`, state lives in `store`, semantics in `apiserver`, decisions in
 //! `controllers`, `scheduler` and `node`. It reads no clock and does no IO: a driver (or a simulator) does things.
 
-mod action;
-mod autopilot;
 mod bootstrap;
 mod cluster_record;
 mod control_plane;
@@ -12,33 +10,30 @@ mod feature_level;
 mod forward;
 mod inbox;
 mod input;
-mod key_value_gc;
 mod leader;
 pub mod member_controller;
-mod members;
-mod node_feed;
+pub mod membership;
 mod node_set;
 mod output;
 mod peer;
 mod quorum;
 mod readiness;
 mod recovery;
-pub mod removed_node;
 mod request;
 mod reserve;
-mod small_members;
 mod statistics;
 pub mod worker;
 
-pub use action::ActionId;
-pub use autopilot::AutopilotOptions;
 pub use cluster_record::{CLUSTERS, ClusterRecord, PublicKeys};
 pub use control_plane::{ControlPlane, ControlPlaneOptions, Restored, SNAPSHOT_AFTER_BYTES, default_controllers};
 pub use feature_level::FEATURE_LEVEL;
 pub use inbox::{InboxOrder, Priority};
 pub use input::{CLOCK_DRIFT_MAX, Input, ProposalId, clock_jumped};
-pub use members::{MEMBERS, MEMBERS_MAX, MemberRecord, Wants};
-pub use node_feed::NodeFeed;
+pub use leader::action::ActionId;
+pub use membership::autopilot::AutopilotOptions;
+pub use membership::members::{MEMBERS, MEMBERS_MAX, MemberRecord, Wants};
+pub use membership::small_members::{SmallMember, small_members};
+pub use node_set::node_feed::NodeFeed;
 pub use node_set::{FAKE_CAPACITY, NodeRequest, NodeSet, NodeSetInput, NodeSetOutput};
 pub use output::{Output, ProposalOutcome};
 pub use peer::{PEER_MESSAGE_BYTES_MAX, PeerMessage};
@@ -46,5 +41,4 @@ pub use quorum::QuorumLoss;
 pub use readiness::{Published, Readiness};
 pub use recovery::{REVISION_JUMP, found_anew};
 pub use request::{Answer, Interrupted, Proposal, RequestHandler, Step, Wait, Waited, unavailable};
-pub use small_members::{SmallMember, small_members};
 pub use statistics::{Counts, Statistics};

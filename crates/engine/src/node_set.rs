@@ -5,15 +5,16 @@
 mod adoption;
 mod events;
 mod fake;
+pub(crate) mod node_feed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::cluster::settings::{ClusterSettings, SETTINGS, SettingsObject};
 use coracle_api::events::EventRecorder;
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::settings::{ClusterSettings, SETTINGS, SettingsObject};
 use coracle_api::{Request, Response, Revision, Uid, WatchEvent};
 use coracle_base::{DelayQueue, Instant, Now, Rng};
 use coracle_node::fake::Script;
@@ -21,7 +22,7 @@ use coracle_node::{Checkpoint, Heartbeat, Input, NodeAgent, Output, RequestId};
 use coracle_runtime::{ContainerId, RuntimeCommand};
 use coracle_store::View;
 
-use crate::node_feed::NodeFeed;
+use crate::node_set::node_feed::NodeFeed;
 use adoption::Adoption;
 use events::{EventBudget, EventName, EventQueue};
 use fake::FakeNode;

@@ -3,7 +3,7 @@
 use coracle_store::{Entry, Store};
 
 use crate::cluster_record::ClusterRecord;
-use crate::members::MemberRecord;
+use crate::membership::members::MemberRecord;
 
 /// How far the revision jumps. No cluster writes this much between a backup and its loss, so no client sees time go back.
 pub const REVISION_JUMP: u64 = 1_000_000_000;
@@ -34,7 +34,7 @@ mod tests {
     use coracle_store::StoreOptions;
 
     use super::*;
-    use crate::members::{MEMBERS, Wants};
+    use crate::membership::members::{MEMBERS, Wants};
 
     fn record(id: u64, wants: Wants) -> MemberRecord {
         MemberRecord {

@@ -2,8 +2,8 @@
 //!
 //! Deletions free the disk, so they come first. The rule reads only the transaction, and so it holds for clients and controllers alike.
 
+use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::resources::{JOBS, NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS};
-use coracle_api::settings::SETTINGS;
 use coracle_store::{Transaction, View, Write};
 
 use crate::{CLUSTERS, MEMBERS};

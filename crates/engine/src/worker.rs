@@ -10,7 +10,7 @@ mod upstream;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_api::images::ImageCopy;
+use coracle_api::cluster::images::ImageCopy;
 use coracle_api::{Attributes, Body, Method, Object, ObjectKey, Request, Revision, Uid};
 use coracle_raft::MemberId;
 use coracle_runtime::KeyValueCall;

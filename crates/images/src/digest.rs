@@ -2,7 +2,9 @@
 //!
 //! A first start waits for the digest, and ring is faster than sha2 on processors without SHA instructions.
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 

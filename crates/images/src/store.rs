@@ -4,11 +4,10 @@ mod files;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fmt, fs};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;

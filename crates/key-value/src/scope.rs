@@ -1,6 +1,6 @@
 //! Which pods of a ServiceAccount share their keys.
 
-use coracle_api::outgoing::KEY_VALUE_SCOPE;
+use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
 use coracle_api::{Object, OwnerReference};
 use coracle_store::View;
 

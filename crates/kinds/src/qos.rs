@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use coracle_api::Quantity;
 use coracle_api::json::{entries, items};
-use coracle_api::pod::Amounts;
-use coracle_api::{Quantity, pod};
+use coracle_api::workload::pod;
+use coracle_api::workload::pod::Amounts;
 use serde_json::Value;
 
 use crate::validation::resources::{quantity, quantity_text};

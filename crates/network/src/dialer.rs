@@ -18,10 +18,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use crate::DataPlane;
-use crate::dns;
-use crate::scale_to_zero::{self, Hold};
+use crate::scale_to_zero::{
+    Hold, {self},
+};
 use crate::traffic::Open;
+use crate::{DataPlane, dns};
 
 mod addresses;
 mod callee;
@@ -52,9 +53,15 @@ pub use host::dial_from_host;
 pub(crate) use join::join_service;
 use names::Name;
 pub(crate) use outside::{OutsideError, dial_host, dial_outside, outside_host};
-pub(crate) use policy::{End, is_within};
 #[cfg(target_os = "linux")]
-pub(crate) use policy::{Opening, about, openings, pods_in};
+pub(crate) use policy::Opening;
+#[cfg(target_os = "linux")]
+pub(crate) use policy::about;
+#[cfg(target_os = "linux")]
+pub(crate) use policy::openings;
+#[cfg(target_os = "linux")]
+pub(crate) use policy::pods_in;
+pub(crate) use policy::{End, is_within};
 pub(crate) use requests::{Connection, Place, Taken, reach_for_request};
 pub use turns::Turns;
 
@@ -634,7 +641,7 @@ struct RangeSpec {
 fn pod_with(view: &View, address: IpAddr) -> Option<(String, Uid)> {
     let is_own = |pod: &&Arc<Object>| {
         let node = ObjectKey::new(NODES, "", pod.attribute("spec.nodeName"));
-        let ended = coracle_api::pod::is_terminal(pod.attribute("status.phase"));
+        let ended = coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"));
         !ended && view.typed::<RangeOfNode>(&node).is_some_and(|node| is_within(&node.spec.pod_cidr, address))
     };
     let pod = view.by_attribute(&PODS, "status.podIP", &address.to_string())?.find(is_own)?;

@@ -14,10 +14,15 @@ mod server;
 mod upstream;
 mod zone;
 
+#[cfg(target_os = "linux")]
+pub(crate) use answer::answer;
 pub(crate) use answer::connect;
 #[cfg(target_os = "linux")]
-pub(crate) use {answer::answer, message::Transport, server::serve_datagrams};
-pub use {server::Server, upstream::Upstream};
+pub(crate) use message::Transport;
+pub use server::Server;
+#[cfg(target_os = "linux")]
+pub(crate) use server::serve_datagrams;
+pub use upstream::Upstream;
 
 /// The Service by which pods find the DNS.
 pub(crate) fn service() -> ObjectKey {

@@ -16,7 +16,9 @@ use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::client::conn::http1::{
+    SendRequest, {self},
+};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
@@ -24,7 +26,9 @@ use tokio::time::Instant;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
 
 use crate::DataPlane;
-use crate::dialer::{self, ServicePort};
+use crate::dialer::{
+    ServicePort, {self},
+};
 use crate::scale_to_zero::is_scaled;
 use crate::tunnel::{StreamPermit, proxy};
 

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use coracle_api::outgoing::{AUTHORITIES, CLIENT_CERTIFICATE, authorities};
+use coracle_api::annotations::outgoing::{AUTHORITIES, CLIENT_CERTIFICATE, authorities};
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
 use coracle_api::{ObjectKey, Uid};
 use coracle_outbound::{Alpn, Authorities, ConnectError, HandshakeError, Scheme, TlsClient, Trust};

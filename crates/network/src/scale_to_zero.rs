@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use coracle_api::ObjectKey;
-use coracle_api::scale_to_zero::Scaled;
+use coracle_api::annotations::scale_to_zero::Scaled;
 use tokio::sync::Notify;
 
 use crate::DataPlane;

@@ -3,8 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use coracle_api::resources as r;
-use coracle_api::{Attributes, GroupResource, ObjectKey, Request, Status, canonical_json};
+use coracle_api::{Attributes, GroupResource, ObjectKey, Request, Status, canonical_json, resources as r};
 use coracle_base::{Instant, Now, Rng, Timestamp};
 pub(crate) use coracle_outbound::provider;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};

@@ -6,13 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_api::Uid;
 use coracle_api::selector::RequiredNodes;
-use coracle_api::taint::{Taint, tolerations_of};
 use coracle_api::typed::{HostPort, PodSpec, Sysctl};
-use coracle_api::{Uid, pod};
+use coracle_api::workload::pod;
+use coracle_api::workload::taint::{Taint, tolerations_of};
 
-use crate::pod_spec::PodView;
-use crate::{NodeConfig, Signal, reasons, size};
+use crate::spec::pod_spec::PodView;
+use crate::spec::size;
+use crate::{NodeConfig, Signal, reasons};
 
 /// The reason of a resize that even an empty node could not give.
 pub(crate) const INFEASIBLE: &str = "Infeasible";

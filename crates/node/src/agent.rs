@@ -15,8 +15,10 @@ use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeEvent, Usage};
 
 use crate::address::Addresses;
 use crate::context::{Context, Purpose, Shared};
-use crate::image_gc::{ImageCollector, Listing};
-use crate::node_status::{self, NodeReport};
+use crate::eviction::image_gc::{ImageCollector, Listing};
+use crate::node_status::{
+    NodeReport, {self},
+};
 use crate::objects::Objects;
 use crate::{Checkpoint, Heartbeat, Input, NodeConfig, Output, RequestId, Signal, reasons};
 

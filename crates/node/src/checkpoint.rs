@@ -12,7 +12,8 @@ use coracle_runtime::{ExistingContainer, RuntimeKind};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::{Termination, TokenCheckpoint, pod_spec};
+use crate::spec::pod_spec;
+use crate::{Termination, TokenCheckpoint};
 
 /// An object as the agent last saw it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -14,9 +14,11 @@ pub(crate) use spec::Spec;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use coracle_api::annotations::outgoing::ALLOWED_HOSTS;
 use coracle_api::events::EventType;
-use coracle_api::outgoing::ALLOWED_HOSTS;
-use coracle_api::typed::{self, List, VolumeMount};
+use coracle_api::typed::{
+    List, VolumeMount, {self},
+};
 use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Exit, Login, Mount, ProbeId, ProbeResult, Propagation, PullId,
@@ -24,14 +26,14 @@ use coracle_runtime::{
 };
 
 use crate::context::Context;
-use crate::downward::Downward;
-use crate::env::Environment;
-use crate::feature;
-use crate::pod_spec::{PodView, Role, non_empty};
+use crate::eviction::storage;
 use crate::probe::{ProbeKind, Prober, Verdict};
-use crate::reasons;
 use crate::restart::{CrashLoop, RestartPolicy, RestartRules, Termination, go_duration};
-use crate::{ContainerCheckpoint, security, storage};
+use crate::spec::downward::Downward;
+use crate::spec::env::Environment;
+use crate::spec::pod_spec::{PodView, Role, non_empty};
+use crate::spec::{feature, security};
+use crate::{ContainerCheckpoint, reasons};
 
 /// The waits between tries to pull an image, and to create a container that could not be created.
 const RETRY_INITIAL: Duration = Duration::from_secs(10);
@@ -696,7 +698,7 @@ fn mount_of(mount: VolumeMount<'_>, environment: &Environment) -> Result<Mount, 
     };
     let sub_path = sub_path.filter(|path| !path.is_empty());
     if let Some(path) = &sub_path {
-        crate::budget::levels(path)?;
+        crate::spec::budget::levels(path)?;
         if path.starts_with('/') {
             return Err(format!("error SubPath `{path}` must not be an absolute path"));
         }

@@ -11,7 +11,7 @@ use coracle_runtime::{ContainerId, Login, ProbeAction, ProbeId, PullId, PullPoli
 
 use crate::address::Addresses;
 use crate::objects::Objects;
-use crate::pod_spec::PodView;
+use crate::spec::pod_spec::PodView;
 use crate::{NodeConfig, Output, RequestId};
 
 /// Which part of the agent waits for an answer.

@@ -19,7 +19,7 @@ use coracle_runtime::{
     check_memory_limit,
 };
 
-use crate::pod_spec::ANNOTATIONS;
+use crate::spec::pod_spec::ANNOTATIONS;
 
 use annotations::Load;
 

@@ -5,12 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use coracle_api::annotations::interfaces::{
+    IMAGE_IMPORTS, ImageImports, {self},
+};
+use coracle_api::cluster::images::{CONTAINER_IMAGES, Pulled};
 use coracle_api::events::{EventRecord, EventType};
-use coracle_api::images::{CONTAINER_IMAGES, Pulled};
-use coracle_api::interfaces::{self, IMAGE_IMPORTS, ImageImports};
-use coracle_api::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::resources::NODES;
 use coracle_api::typed::{Condition, Node, READY};
+use coracle_api::workload::pod::{FEATURE_RESIZE_INIT, FEATURE_RESIZE_POD, FEATURE_RESTART_ALL};
 use coracle_api::{Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo};
 use coracle_base::{Backoff, Instant, Timestamp};
 use coracle_runtime::{ImageError, ImageInfo, PullId, RuntimeKind, canonical_image_name};

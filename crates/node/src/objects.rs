@@ -14,7 +14,7 @@ use coracle_api::{Attributes, Fields, GroupResource, Object, ObjectKey, Revision
 use serde_json::Value;
 
 use crate::ObjectCheckpoint;
-use crate::pod_spec::non_empty;
+use crate::spec::pod_spec::non_empty;
 
 /// The fields of a Service that become variables of containers.
 const LINKED: Fields = Fields::Only(&[("spec", Fields::Only(&[("clusterIP", Fields::All), ("ports", Fields::All)]))]);

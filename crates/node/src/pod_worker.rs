@@ -26,9 +26,9 @@ use coracle_runtime::{
 use crate::admission::Rejection;
 use crate::container::{Container, Spec, Step as ContainerStep, StopReason, from_status};
 use crate::context::Context;
-use crate::pod_spec::{PodView, Role, value_of};
-use crate::reasons;
-use crate::{ContainerCheckpoint, PodCheckpoint, storage, volume};
+use crate::eviction::storage;
+use crate::spec::pod_spec::{PodView, Role, value_of};
+use crate::{ContainerCheckpoint, PodCheckpoint, reasons, volume};
 
 use report::Report;
 use resize::Resize;

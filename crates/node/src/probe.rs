@@ -9,7 +9,7 @@ use coracle_base::Instant;
 use coracle_runtime::{ProbeAction, ProbeId, ProbeResult};
 use serde_json::Value;
 
-use crate::pod_spec::non_empty;
+use crate::spec::pod_spec::non_empty;
 
 /// Which of a container's probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use coracle_api::pod::{RestartAction, restart_action};
 use coracle_api::typed::Container;
+use coracle_api::workload::pod::{RestartAction, restart_action};
 use coracle_base::{Instant, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -8,13 +8,12 @@ use coracle_base::Timestamp;
 use coracle_runtime::RuntimeKind;
 use serde_json::{Map, Value, json};
 
-use crate::NodeConfig;
 use crate::admission::Rejection;
 use crate::container::{Container, Step};
-use crate::pod_spec::{PodView, Role};
 use crate::pod_worker::Verdict;
-use crate::reasons;
 use crate::restart::Termination;
+use crate::spec::pod_spec::{PodView, Role};
+use crate::{NodeConfig, reasons};
 
 const RESIZE_PENDING: &str = "PodResizePending";
 const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";

@@ -10,12 +10,16 @@ use coracle_api::resources::{CONFIG_MAPS, SECRETS};
 use coracle_api::typed::{DownwardAPIVolumeFile, KeySource, List, Volume, VolumeProjection};
 use coracle_runtime::{PullPolicy, VolumeFile, VolumeSource};
 
-use crate::budget::{self, Budget};
-use crate::credentials;
-use crate::downward::Downward;
 use crate::objects::{Data, Objects};
-use crate::pod_spec::{PodView, non_empty};
-use crate::pod_worker::tokens::{self, Tokens};
+use crate::pod_worker::tokens::{
+    Tokens, {self},
+};
+use crate::spec::budget::{
+    Budget, {self},
+};
+use crate::spec::credentials;
+use crate::spec::downward::Downward;
+use crate::spec::pod_spec::{PodView, non_empty};
 
 /// `defaultMode` where a volume names none.
 const DEFAULT_MODE: i64 = 0o644;
@@ -135,7 +139,7 @@ impl Files<'_> {
             // be able to, as with kubelets.
             let grouped = self.downward.pod.spec().security_context().fs_group().is_some();
             self.add(source.path(), text, grouped.then_some(TOKEN_MODE))?;
-            self.contents[self.indexes[source.path()]].owner = crate::security::only_user(self.downward.pod);
+            self.contents[self.indexes[source.path()]].owner = crate::spec::security::only_user(self.downward.pod);
             Ok(())
         } else {
             Err("a source of the projected volume is not supported by this node".into())

@@ -1,11 +1,15 @@
 //! The space of a file system, and the calls that make names durable.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::{
+    ErrorKind, {self},
+};
 use std::path::Path;
 
 #[cfg(windows)]
-use windows_sys::Win32::{Foundation, Storage::FileSystem};
+use windows_sys::Win32::Foundation;
+#[cfg(windows)]
+use windows_sys::Win32::Storage::FileSystem;
 
 use crate::Amount;
 #[cfg(windows)]

@@ -1,7 +1,23 @@
 //! Codes for [`std::io::Error::from_raw_os_error`]. On Windows, wasmtime turns each code into the nearest error of WASI.
 
 #[cfg(unix)]
-pub use libc::{EBADF, EBUSY, EILSEQ, EISDIR, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM};
+pub use libc::EBADF;
+#[cfg(unix)]
+pub use libc::EBUSY;
+#[cfg(unix)]
+pub use libc::EILSEQ;
+#[cfg(unix)]
+pub use libc::EISDIR;
+#[cfg(unix)]
+pub use libc::ELOOP;
+#[cfg(unix)]
+pub use libc::ENAMETOOLONG;
+#[cfg(unix)]
+pub use libc::ENOENT;
+#[cfg(unix)]
+pub use libc::ENOTDIR;
+#[cfg(unix)]
+pub use libc::EPERM;
 #[cfg(windows)]
 pub use windows::*;
 

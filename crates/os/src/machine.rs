@@ -6,9 +6,25 @@ mod linux;
 mod other;
 
 #[cfg(target_os = "linux")]
-pub use linux::{cpu_nanos, memory, names, process_ids, resident};
+pub use linux::cpu_nanos;
+#[cfg(target_os = "linux")]
+pub use linux::memory;
+#[cfg(target_os = "linux")]
+pub use linux::names;
+#[cfg(target_os = "linux")]
+pub use linux::process_ids;
+#[cfg(target_os = "linux")]
+pub use linux::resident;
 #[cfg(not(target_os = "linux"))]
-pub use other::{cpu_nanos, memory, names, process_ids, resident};
+pub use other::cpu_nanos;
+#[cfg(not(target_os = "linux"))]
+pub use other::memory;
+#[cfg(not(target_os = "linux"))]
+pub use other::names;
+#[cfg(not(target_os = "linux"))]
+pub use other::process_ids;
+#[cfg(not(target_os = "linux"))]
+pub use other::resident;
 
 /// The names of a machine. Each is empty if the system does not report it.
 #[derive(Clone, Debug)]

@@ -4,14 +4,19 @@
 
 use std::io;
 #[cfg(windows)]
-use std::os::windows::io::{AsRawHandle as _, FromRawHandle as _, OwnedHandle};
+use std::os::windows::io::AsRawHandle as _;
+#[cfg(windows)]
+use std::os::windows::io::FromRawHandle as _;
+#[cfg(windows)]
+use std::os::windows::io::OwnedHandle;
 use std::process::{Child, Command};
 
 #[cfg(windows)]
-use windows_sys::Win32::{
-    Foundation,
-    System::{Console, Threading},
-};
+use windows_sys::Win32::Foundation;
+#[cfg(windows)]
+use windows_sys::Win32::System::Console;
+#[cfg(windows)]
+use windows_sys::Win32::System::Threading;
 
 #[cfg(windows)]
 use crate::win32;

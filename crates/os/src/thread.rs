@@ -3,7 +3,9 @@
 #![expect(unsafe_code, reason = "the standard library has neither")]
 
 #[cfg(windows)]
-use windows_sys::Win32::{Foundation::FILETIME, System::Threading};
+use windows_sys::Win32::Foundation::FILETIME;
+#[cfg(windows)]
+use windows_sys::Win32::System::Threading;
 
 /// The most nanoseconds by which [`cpu_nanos`] lags. Windows counts in ticks of a 64th of a second.
 pub const CPU_LAG_NANOS: u64 = if cfg!(windows) { 15_625_000 } else { 0 };

@@ -11,7 +11,9 @@ use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, LOCATION, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::client::conn::http1::{
+    SendRequest, {self},
+};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use url::{Origin, Position, Url};

@@ -12,7 +12,9 @@ use std::fmt;
 use std::time::Duration;
 
 use coracle_base::{Instant, Now, Rng};
-use raft::eraftpb::{self, Entry};
+use raft::eraftpb::{
+    Entry, {self},
+};
 use raft::{RawNode, SnapshotStatus, StateRole};
 
 use self::quiescence::Quiescence;

@@ -3,9 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{
+    Damage, {self},
+};
 use raft::RawNode;
-use raft::eraftpb::{self, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, {self},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::log::Log;

@@ -9,7 +9,7 @@ use std::{fs, io};
 use coracle_api::Uid;
 use coracle_runtime::{SharedLimits, check_memory_limit};
 
-use crate::create::cpu_quota;
+use crate::container::create::cpu_quota;
 
 const ROOT: &str = "/sys/fs/cgroup";
 

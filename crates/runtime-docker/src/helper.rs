@@ -13,7 +13,9 @@ use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use crate::engine::{Engine, sentence};
-use crate::machine::{self, Errand};
+use crate::machine::{
+    Errand, {self},
+};
 use crate::watch;
 
 /// Where the container has this program.

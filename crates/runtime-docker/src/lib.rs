@@ -12,29 +12,24 @@
 #![cfg(target_os = "linux")]
 
 mod cgroup;
-mod create;
+mod container;
 mod datagrams;
 mod engine;
-mod exec;
 #[cfg(test)]
 mod fake_engine;
 mod helper;
 mod images;
 mod inside;
 mod labels;
-mod logs;
 mod machine;
 mod memory;
 mod network;
 mod options;
 mod owner;
 mod pod;
-mod resize;
 mod runtime;
 mod sandbox_image;
-mod session;
 mod shared;
-mod stats;
 mod sweep;
 mod volume;
 mod watch;

@@ -1,10 +1,9 @@
 //! Containers with the machine's own programs, as root, for work that this process may not do itself. Nothing is pulled for them. Their
 //! image is the one of sandboxes, and they see the machine's programs and libraries, which they cannot write to.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, io};
 
 use bollard::Docker;
 use bollard::container::AttachContainerResults;

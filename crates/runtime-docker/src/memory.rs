@@ -12,10 +12,11 @@ use bollard::models::VolumeCreateRequest;
 use bollard::query_parameters::{InspectContainerOptions, StartContainerOptions};
 use coracle_runtime::{ContainerSpec, Sandbox};
 
+use crate::container::create;
 use crate::engine::{is_missing, sentence};
 use crate::shared::Shared;
 use crate::volume::{Backing, HostPath, Memory};
-use crate::{create, labels, pod, watch};
+use crate::{labels, pod, watch};
 
 /// The Engine's API that mounts a part of a volume (Engine 26).
 const SUBPATH_API: (usize, usize) = (1, 45);

@@ -4,9 +4,8 @@
 //! namespace, PID and start time. So another process can prove that it is gone. An owner that cannot be checked counts as alive. This module
 //! does not touch the Engine.
 
-use std::fmt;
-use std::fs;
 use std::path::Path;
+use std::{fmt, fs};
 
 /// A process, for ever.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -19,11 +19,12 @@ use coracle_runtime::{
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
+use crate::container::{create, logs, resize};
 use crate::engine::{is_conflict, is_missing, pause, sentence};
 use crate::shared::{Shared, State, Tracked, lost, no_create};
 use crate::volume::pins::Pins;
 use crate::volume::{Backing, HostPath, PodDir, image};
-use crate::{cgroup, create, images, labels, logs, machine, memory, network, resize, watch};
+use crate::{cgroup, images, labels, machine, memory, network, watch};
 
 /// The message for an unknown container.
 const UNKNOWN: &str = "the container is not there";

@@ -26,11 +26,16 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use crate::images::{self, DockerImage};
+use crate::container::{exec, logs, session, stats};
+use crate::images::{
+    DockerImage, {self},
+};
 use crate::options::DockerOptions;
-use crate::pod::{self, PodWorker};
+use crate::pod::{
+    PodWorker, {self},
+};
 use crate::shared::{CHANGE_PERMITS, Shared, State, Tracked};
-use crate::{datagrams, exec, inside, labels, logs, machine, network, session, stats, sweep, volume, watch as watcher};
+use crate::{datagrams, inside, labels, machine, network, sweep, volume, watch as watcher};
 
 /// Threads for everything: the Engine does the work.
 const THREADS: usize = 2;

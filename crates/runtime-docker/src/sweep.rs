@@ -9,10 +9,14 @@ use std::path::{Path, PathBuf};
 use bollard::Docker;
 use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions, ListVolumesOptions, RemoveVolumeOptions};
 use coracle_api::Uid;
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::{
+    StreamExt as _, {self},
+};
 
 use crate::engine::sentence;
-use crate::labels::{self, Labels};
+use crate::labels::{
+    Labels, {self},
+};
 use crate::owner::{Life, Owner};
 use crate::{cgroup, machine, watch};
 

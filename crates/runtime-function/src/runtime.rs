@@ -17,7 +17,9 @@ use coracle_runtime::{
 use coracle_sandbox::absent::{absent, absent_exit};
 use coracle_sandbox::invocation::working_dir;
 use coracle_sandbox::usage::measure_claims;
-use coracle_sandbox::volume::{self, NodeFiles, PodDir};
+use coracle_sandbox::volume::{
+    NodeFiles, PodDir, {self},
+};
 use futures_util::future::{BoxFuture, join_all};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};

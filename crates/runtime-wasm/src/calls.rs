@@ -3,8 +3,10 @@
 //! A typed call is a closure over a store and an instance. On the pod's own member the closure gets the pod's instance. On another
 //! member it gets an instance of a stub component, whose functions send their arguments to the pod as a dynamic call.
 
+pub(crate) mod callee;
 pub(crate) mod error;
 pub(crate) mod exports;
 pub(crate) mod job;
+pub(crate) mod library;
 pub(crate) mod stub;
 pub(crate) mod value;

@@ -8,9 +8,12 @@
 //!
 //! Each step starts only when the machine has the memory that it is estimated to need. Where only Winch fits, the quick code stays.
 
+pub(crate) mod binary;
 mod cache;
+pub(crate) mod engine;
 mod footprint;
 mod machine_code;
+pub(crate) mod program;
 mod queue;
 
 use std::collections::BTreeMap;
@@ -28,16 +31,16 @@ use self::cache::CodeCache;
 use self::footprint::Footprint;
 use self::machine_code::{CodeFiles, MachineCode};
 use self::queue::{Permit, Queue};
-use crate::application::{ApplicationFormat, adapted};
-use crate::binary::code_size;
-use crate::engine::{Engines, Flavor};
-use crate::interface::Interfaces;
+use crate::compiler::binary::code_size;
+use crate::compiler::engine::{Engines, Flavor};
+use crate::compiler::program::{Code, Compiled, Program};
+use crate::cpu::slices::Metering;
+use crate::http::application::{ApplicationFormat, adapted};
 use crate::memory::{NeverFits, NodeMemory, Reservation};
-use crate::offers;
-use crate::offers::Calls;
 use crate::options::WasmOptions;
-use crate::program::{Code, Compiled, Program};
-use crate::slices::Metering;
+use crate::wasi::interface::Interfaces;
+use crate::wasi::offers;
+use crate::wasi::offers::Calls;
 
 /// The compiler keeps this many programs in memory beside the running ones. Each is about the size of its code.
 const KEPT_MAX: usize = 64;

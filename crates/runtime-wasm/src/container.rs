@@ -1,5 +1,10 @@
 //! A container: an image with its environment, its account, and the one run that it gets.
 
+pub(crate) mod exit;
+pub(crate) mod guest;
+pub(crate) mod platform;
+pub(crate) mod termination;
+
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -10,21 +15,25 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use wasmtime::Store;
 use wasmtime::component::Accessor;
 
-use crate::account::Account;
-use crate::ending::Ending;
-use crate::flow::{Flow, FromGuest, GuestIn};
-use crate::guest::environment::{Environment, Stdio};
-use crate::guest::{Guest, States, charge_last_fuel};
-use crate::library::{self, Library};
-use crate::membership::Routing;
-use crate::platform::Platform;
-use crate::program::{Code, Command, Entry, Program};
+use crate::calls::library::{
+    Library, {self},
+};
+use crate::compiler::program::{Code, Command, Entry, Program};
+use crate::container::guest::environment::{Environment, Stdio};
+use crate::container::guest::{Guest, States, charge_last_fuel};
+use crate::container::platform::Platform;
+use crate::container::termination::Ending;
+use crate::cpu::account::Account;
+use crate::cpu::slices::Sliced;
+use crate::exec::terminal::{Screen, Terminal};
+use crate::http::membership::Routing;
+use crate::http::service;
+use crate::network::flow::{Flow, FromGuest, GuestIn};
 use crate::shared::Shared;
-use crate::slices::Sliced;
-use crate::stdio::Log;
-use crate::terminal::{Screen, Terminal};
+use crate::volume;
 use crate::volume::PlacedFile;
-use crate::{exit, panics, service, volume};
+use crate::wasi::panics;
+use crate::wasi::stdio::Log;
 
 /// How long a stopping container waits for a guest that is blocked on a slow disk or a pipe.
 const FILE_MAX: Duration = Duration::from_secs(1);

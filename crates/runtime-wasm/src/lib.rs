@@ -21,82 +21,40 @@
 mod error;
 mod options;
 
-mod account;
+mod cpu;
 mod memory;
-mod placement;
-mod priority;
-mod shutdown;
-mod slices;
-mod thread_time;
-mod virtual_core;
-mod wakes;
 
-mod allowed_hosts;
-mod application;
-mod binary;
 mod compiler;
-mod ending;
-mod engine;
-mod interface;
-mod linker;
-mod membership;
-mod missing;
-mod offers;
-mod program;
 
-mod exchange;
-mod exit;
-mod filesystem;
-mod flow;
-mod guest;
-mod http2;
-mod limiter;
-mod line;
 mod network;
-mod outgoing;
-mod panics;
-mod permits;
-mod pipe;
-mod platform;
-mod sockets;
-mod spinning;
-mod stdio;
-mod surroundings;
+mod wasi;
 
-mod builtin;
-mod callee;
 mod calls;
 mod container;
-mod library;
+mod exec;
+mod http;
 mod pod;
-mod probe;
-mod reuse;
 mod runtime;
-mod service;
-mod session;
 mod shared;
-mod shares;
-mod terminal;
-mod tools;
 
 use coracle_sandbox::{absent, invocation, open_files, volume};
 
-pub use application::{Application, ApplicationFormat, ApplicationSource, Component, Route, Router, SocketUse};
-pub use builtin::key_value::Error as WasiKeyValueError;
-pub use callee::LibraryContainer;
+pub use calls::callee::LibraryContainer;
 pub use calls::error::{CallError, CallErrorKind};
 pub use calls::exports::Signature;
 pub use calls::job::{CallStore, Job, Output};
+pub use calls::library::Attempt;
 pub use calls::stub::{Stub, StubKey, Stubs};
 pub use calls::value::{Invocation, Value};
+pub use container::guest::Guest;
+pub use container::platform::ContainerHandle;
 pub use error::Error;
-pub use guest::Guest;
-pub use interface::{Caller, Getter, HasCaller, Interface};
-pub use library::Attempt;
+pub use http::application::{Application, ApplicationFormat, ApplicationSource, Component, Route, Router, SocketUse};
 pub use memory::NodeMemory;
 pub use options::{Placement, WasmOptions};
-pub use platform::ContainerHandle;
 pub use runtime::WasmRuntime;
+pub use wasi::builtin::key_value::Error as WasiKeyValueError;
+pub use wasi::interface::{Caller, Getter, HasCaller, Interface};
 pub use wasmtime;
 
 /// The version of wasmtime that this runtime is built on.

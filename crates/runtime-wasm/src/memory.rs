@@ -1,7 +1,9 @@
 //! The memory of guests: a sum for each container's instances, one for each pod, and one for the node.
 
 mod compilations;
+pub(crate) mod limiter;
 mod node;
+pub(crate) mod permits;
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -64,7 +66,10 @@ pub(crate) enum MemoryExceeded {
         limit: u64,
     },
     /// The limit of one instance of a library.
-    #[error("the call exceeded its memory of {limit} bytes, which the annotation {} sets", coracle_api::calls::MEMORY)]
+    #[error(
+        "the call exceeded its memory of {limit} bytes, which the annotation {} sets",
+        coracle_api::annotations::calls::MEMORY
+    )]
     Call {
         /// The instance's limit in bytes.
         limit: u64,

@@ -6,6 +6,10 @@
 //! In another runtime's sandbox, both sides belong to that sandbox's network. The runtime takes its ports there too, and asks the host
 //! for a port that no guest holds.
 
+pub(crate) mod flow;
+pub(crate) mod pipe;
+pub(crate) mod probe;
+
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -20,7 +24,7 @@ use coracle_sandbox::addresses::{EPHEMERAL, PodAddresses};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::open_files::OpenFiles;
-use crate::sockets::{Arrivals, Mailbox};
+use crate::wasi::sockets::{Arrivals, Mailbox};
 
 /// The most sockets of a pod's guests at one time, streams, datagrams and lookups together.
 const SOCKETS_MAX: usize = 1_024;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use coracle_base::Timestamp;
 use coracle_images::{BuiltinImages, Registries};
 
-use crate::application::ApplicationFormat;
-use crate::interface::Interface;
+use crate::http::application::ApplicationFormat;
 use crate::memory::NodeMemory;
+use crate::wasi::interface::Interface;
 
 /// Where guests run, and by which clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_api::calls::CallSettings;
+use coracle_api::annotations::calls::CallSettings;
 use coracle_images::Image;
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent, Sandbox, VolumeSource,
@@ -15,21 +15,22 @@ use coracle_runtime::{
 use coracle_sandbox::usage::PodUsage;
 
 use crate::absent::absent_exit;
-use crate::account::{Account, PodAccount};
-use crate::container::{Container, Input, State};
-use crate::ending::Ending;
-use crate::guest::States;
-use crate::guest::environment::{Environment, Stdio};
+use crate::calls::library::Library;
+use crate::compiler::program::Program;
+use crate::container::guest::States;
+use crate::container::guest::environment::{Environment, Stdio};
+use crate::container::platform::{ContainerHandle, Platform};
+use crate::container::termination::Ending;
+use crate::container::{Container, Input, State, exit};
+use crate::cpu::account::{Account, PodAccount};
+use crate::cpu::slices::Metering;
 use crate::invocation::{arguments, environment, working_dir};
-use crate::library::Library;
-use crate::platform::{ContainerHandle, Platform};
-use crate::program::Program;
 use crate::shared::Shared;
-use crate::slices::Metering;
-use crate::stdio::Outputs;
-use crate::surroundings::Surroundings;
 use crate::volume::{NodeFiles, PodDir, Prepared};
-use crate::{container, exit, missing, open_files, volume};
+use crate::wasi::environment::Surroundings;
+use crate::wasi::missing;
+use crate::wasi::stdio::Outputs;
+use crate::{container, open_files, volume};
 
 /// Why there is no other pod where each would hold a file that the node needs for itself.
 const NO_FILES: &str = "the node has as many files open as it may but for those that it keeps for itself; \

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle_api::Uid;
-use coracle_api::interfaces::ImageImports;
+use coracle_api::annotations::interfaces::ImageImports;
 use coracle_disk::folders;
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore};
 use coracle_runtime::{
@@ -20,24 +20,26 @@ use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 
 use crate::absent::absent;
-use crate::binary::code_size;
-use crate::builtin;
-use crate::callee::LibraryContainer;
+use crate::calls::callee::LibraryContainer;
+use crate::calls::library::Attempt;
+use crate::compiler::binary::code_size;
+use crate::compiler::engine::Engines;
 use crate::compiler::{Compiler, LARGE};
-use crate::engine::Engines;
+use crate::cpu::placement::{Inline, Spawner};
+use crate::cpu::shutdown;
+use crate::cpu::slices::{Slicing, Ticker, WITH_FILES_MAX};
 use crate::error::Error;
-use crate::interface::Interfaces;
-use crate::library::Attempt;
+use crate::exec::session;
 use crate::network::Side;
-use crate::offers::Calls;
+use crate::network::probe::{
+    Target, {self},
+};
 use crate::options::{Placement, WasmOptions};
-use crate::placement::{Inline, Spawner};
 use crate::pod::PodWorker;
-use crate::probe::{self, Target};
-use crate::session;
 use crate::shared::{PullRequest, Shared};
-use crate::shutdown;
-use crate::slices::{Slicing, Ticker, WITH_FILES_MAX};
+use crate::wasi::builtin;
+use crate::wasi::interface::Interfaces;
+use crate::wasi::offers::Calls;
 
 /// Threads for commands, connections and probes; guests have their own.
 const IO_THREADS: usize = 2;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
-use coracle_api::interfaces::{ImageImports, label};
+use coracle_api::annotations::interfaces::{ImageImports, label};
 use coracle_images::{Fetcher, Image, ImageStore};
 use coracle_runtime::{
     ContainerId, DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent, RuntimeHost, StoredImage,
@@ -16,12 +16,12 @@ use coracle_sandbox::usage::PodUsage;
 
 use crate::compiler::Compiler;
 use crate::container::Container;
+use crate::cpu::placement::{Inline, Spawner};
+use crate::cpu::slices::Slicing;
 use crate::memory::NodeMemory;
+use crate::memory::permits::Permits;
 use crate::network::Network;
-use crate::offers;
-use crate::permits::Permits;
-use crate::placement::{Inline, Spawner};
-use crate::slices::Slicing;
+use crate::wasi::offers;
 
 /// The parts that outlive any one pod.
 #[derive(Debug)]

@@ -458,7 +458,7 @@ pub enum RuntimeEvent {
         used: StorageUse,
     },
     /// The interfaces of host programs that the runtime's images import. The node publishes the latest report for the scheduler.
-    ImageImports(coracle_api::interfaces::ImageImports),
+    ImageImports(coracle_api::annotations::interfaces::ImageImports),
 }
 
 /// A two-way stream of bytes on bounded queues, of no particular async runtime.

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_api::interfaces::{self, IMAGE_IMPORTS, ImageImports};
-use coracle_api::taint::Taint;
-use coracle_api::typed;
-use coracle_api::{Fields, Object, ObjectKey, Uid};
+use coracle_api::annotations::interfaces::{
+    IMAGE_IMPORTS, ImageImports, {self},
+};
+use coracle_api::workload::taint::Taint;
+use coracle_api::{Fields, Object, ObjectKey, Uid, typed};
 use coracle_runtime::{FUNCTIONS_ANNOTATION, WORKER_ROLE, canonical_image_name};
 use coracle_store::NameKey;
 
@@ -63,9 +64,12 @@ impl NodeSpec {
             domains: default_domains(&object.metadata().labels),
             taints: spec.taints().collect(),
             unschedulable: spec.unschedulable(),
-            restarts_all: coracle_api::pod::is_declared(node, coracle_api::pod::FEATURE_RESTART_ALL),
+            restarts_all: coracle_api::workload::pod::is_declared(
+                node,
+                coracle_api::workload::pod::FEATURE_RESTART_ALL,
+            ),
             functions: functions.split_terminator(',').map(str::to_owned).collect(),
-            allocatable: Resources::of(coracle_api::pod::amounts(allocatable)),
+            allocatable: Resources::of(coracle_api::workload::pod::amounts(allocatable)),
             pods_max: allocatable.get("pods").unwrap_or_default().units(),
         }
     }

@@ -2,12 +2,14 @@
 
 use std::borrow::Cow;
 
-use coracle_api::taint::{Taint, UNSCHEDULABLE};
+use coracle_api::workload::taint::{Taint, UNSCHEDULABLE};
 
 use crate::affinity::Surroundings;
 use crate::cluster_view::{ClusterView, Node};
 use crate::pod_info::PodInfo;
-use crate::reasons::{self, Refusal};
+use crate::reasons::{
+    Refusal, {self},
+};
 use crate::resources::Resources;
 
 /// Why a node does not take a pod; `None` when it does.

@@ -5,8 +5,8 @@ use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
 use coracle_api::selector::{NodeTerm, RequiredNodes};
-use coracle_api::taint::Toleration;
 use coracle_api::typed::{HostPort, NodeSelector, NodeSelectorTerm, Pod, PodAffinity};
+use coracle_api::workload::taint::Toleration;
 use coracle_api::{Fields, Object, ObjectKey, Uid, storage};
 use coracle_base::Timestamp;
 use coracle_store::NameKey;
@@ -182,7 +182,7 @@ impl PodInfo {
             owner: metadata.controller().map(|owner| owner.uid.clone()),
             priority: spec.priority().unwrap_or(0),
             may_preempt: spec.preemption_policy() != Some("Never"),
-            may_restart_all: coracle_api::pod::may_restart_all(spec.json()),
+            may_restart_all: coracle_api::workload::pod::may_restart_all(spec.json()),
             scheduler_name: spec.scheduler_name().to_owned(),
             requests,
             weights: weights_of(spec),
@@ -219,7 +219,7 @@ impl PodInfo {
         let metadata = object.metadata();
         let phase = object.attribute("status.phase");
         !phase.is_empty()
-            && !coracle_api::pod::is_terminal(phase)
+            && !coracle_api::workload::pod::is_terminal(phase)
             && metadata.uid.as_ref() == Some(&self.uid)
             && metadata.generation == self.generation
             && !self.is_resizing

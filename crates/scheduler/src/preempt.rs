@@ -17,7 +17,9 @@ use crate::cluster_view::ClusterView;
 use crate::decision::Victim;
 use crate::filter::refusal;
 use crate::pod_info::PodInfo;
-use crate::reasons::{self, Refusal, summary};
+use crate::reasons::{
+    Refusal, summary, {self},
+};
 
 /// How many nodes are tried: Kubernetes tries a tenth of them, at least this many; here a step is bounded.
 const CANDIDATES_MAX: usize = 100;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use coracle_api::Quantity;
-use coracle_api::pod::{Amounts, RUNTIME_RESOURCE_PREFIX, amounts, requests, requests_by};
 use coracle_api::typed::{Container, ContainerStatus, PodSpec, PodStatus};
+use coracle_api::workload::pod::{Amounts, RUNTIME_RESOURCE_PREFIX, amounts, requests, requests_by};
 use serde_json::Value;
 
 /// The requests that scoring assumes for a container without any: 100m and 200Mi, as in Kubernetes.

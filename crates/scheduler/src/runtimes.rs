@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api::images::{CONTAINER_HANDLER, CONTAINER_IMAGES, ClusterImage, ContainerImages, ImageVersion, Pulled};
+use coracle_api::cluster::images::{
+    CONTAINER_HANDLER, CONTAINER_IMAGES, ClusterImage, ContainerImages, ImageVersion, Pulled,
+};
 use coracle_api::resources::RUNTIME_CLASSES;
 use coracle_api::{Fields, Object, ObjectKey};
 use coracle_runtime::{WORKER_ROLE, canonical_image_name};

@@ -9,7 +9,7 @@ mod search;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_api::images::IMAGES;
+use coracle_api::cluster::images::IMAGES;
 use coracle_api::resources::{NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{GroupResource, Object, ObjectKey};
@@ -22,7 +22,9 @@ use crate::decision::Decision;
 use crate::pod_info::{PodInfo, Shared};
 use crate::preempt::{Preemption, preempt};
 use crate::queue::Queue;
-use crate::reasons::{self, summary};
+use crate::reasons::{
+    summary, {self},
+};
 use crate::volumes::Volumes;
 
 /// The pods with this `schedulerName` are ours.

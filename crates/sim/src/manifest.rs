@@ -1,6 +1,7 @@
 //! Objects as text: YAML, or a line an object: `kind/name` and then `field=value` pairs. A template fills in the kind's required fields.
 
-use coracle_api::{GroupVersion, Method, ObjectKey, Request, Resource, UserInfo, yaml};
+use coracle_api::codec::yaml;
+use coracle_api::{GroupVersion, Method, ObjectKey, Request, Resource, UserInfo};
 use coracle_store::View;
 use serde_json::{Value, json};
 

@@ -1,7 +1,9 @@
 //! The trace of a run: a digest of all events, and the last lines for debugging a failure.
 
 use std::collections::VecDeque;
-use std::fmt::{self, Write as _};
+use std::fmt::{
+    Write as _, {self},
+};
 
 use coracle_base::Instant;
 use sha2::{Digest as _, Sha256};

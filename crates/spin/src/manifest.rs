@@ -1,9 +1,8 @@
 //! Makes an image of a `spin.toml`, as `spin registry push` does. It builds, composes and downloads nothing.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use glob::Pattern;
 use serde::Deserialize;
@@ -13,7 +12,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::adapt::componentized;
 use crate::application::inside;
-use crate::locked::{self, Locked};
+use crate::locked::{
+    Locked, {self},
+};
 use crate::router::Routes;
 
 /// The most bytes of the programs and files. A node imports no larger archive.

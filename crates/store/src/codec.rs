@@ -3,7 +3,9 @@
 mod snapshot;
 
 use bytes::Bytes;
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{
+    Damage, {self},
+};
 
 use crate::{CodecError, Entry};
 

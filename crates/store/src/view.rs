@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::{fmt, iter};
 
-use coracle_api::settings::{ClusterSettings, PodSecurityLevel, SettingsObject};
+use coracle_api::cluster::settings::{ClusterSettings, PodSecurityLevel, SettingsObject};
 use coracle_api::{GroupResource, Object, ObjectKey, Registry, Revision, Uid};
 use coracle_base::Timestamp;
 use serde::de::DeserializeOwned;

@@ -1,8 +1,8 @@
 //! Why a workload lacks pods. Mostly one of its pods holds the cause.
 
 use coracle_api::Fields;
+use coracle_api::annotations::scale_to_zero::ANNOTATION;
 use coracle_api::resources::{JOBS, PODS, REPLICA_SETS};
-use coracle_api::scale_to_zero::ANNOTATION;
 use coracle_api::typed::{AnyObject, CronJob, Event, Job, Pod, Workload};
 use serde_json::Value;
 

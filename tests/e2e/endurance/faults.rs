@@ -7,7 +7,9 @@ use fastrand::Rng;
 use serde_json::Value;
 use tokio::runtime::Handle;
 
-use super::greedy::{self, Greed};
+use super::greedy::{
+    Greed, {self},
+};
 use super::members::Members;
 use super::shared::{JSON, Phase, Shared, clock};
 use super::{NAMES, say, say_figures};

@@ -1,9 +1,8 @@
 //! Panics of clusters that run in this process. The names of threads of the product begin with its name, and so do those that a test gives
 //! to a cluster.
 
-use std::panic;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread;
+use std::{panic, thread};
 
 /// How the names of a cluster's threads begin.
 pub(crate) const CLUSTER: &str = "coracle-";

@@ -9,7 +9,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::http::{Http, Token};
-use super::kubectl::{self, Ran};
+use super::kubectl::{
+    Ran, {self},
+};
 use super::wait::eventually;
 
 /// A user with a temporary home directory.

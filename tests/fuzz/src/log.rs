@@ -1,6 +1,8 @@
 //! The unsealed contents of a log: entries, the group, and whether a member can begin with all of it.
 
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{
+    Damage, {self},
+};
 use coracle_base::{Now, Rng};
 use coracle_raft::{
     Config, EntryKind, HardState, Input, LogEntry, Member, MemberId, Membership, Output, Restored, SnapshotMark,

@@ -1,8 +1,7 @@
 //! One member of three that gets forged, duplicate and late messages.
 
 use bytes::Bytes;
-use coracle_base::wire;
-use coracle_base::{Now, Rng};
+use coracle_base::{Now, Rng, wire};
 use coracle_raft::{Config, Input, Member, MemberId, Message, Output, ProposalId};
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use coracle_api::protobuf::Envelope;
+use coracle_api::codec::protobuf::Envelope;
 use coracle_api::schema::TypeId;
 use coracle_api::{GroupVersion, Registry};
 

@@ -2,8 +2,9 @@
 
 use std::sync::OnceLock;
 
-use coracle_api::decode::{Strictness, decode_json, decode_value};
-use coracle_api::{FieldSelector, LabelSelector, Quantity, Registry, yaml};
+use coracle_api::codec::decode::{Strictness, decode_json, decode_value};
+use coracle_api::codec::yaml;
+use coracle_api::{FieldSelector, LabelSelector, Quantity, Registry};
 
 fn registry() -> &'static Registry {
     static REGISTRY: OnceLock<Registry> = OnceLock::new();

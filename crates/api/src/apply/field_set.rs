@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use serde_json::{Map, Value};
 
 use super::path::PathElement;
-use crate::canonical::write_text;
+use crate::codec::canonical::write_text;
 
 /// FieldsV1 that does not read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::compare::compare;
 use super::field_set::FieldSet;
 use super::typed::{Spec, field_set};
-use crate::canonical::write_canonical_json;
+use crate::codec::canonical::write_canonical_json;
 use crate::schema::Schema;
 
 /// The manager that takes its own client-side past over.

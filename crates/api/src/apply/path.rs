@@ -8,7 +8,7 @@ use std::fmt;
 use serde_json::{Map, Value};
 
 use super::field_set::DecodeError;
-use crate::canonical::{write_text, write_value};
+use crate::codec::canonical::{write_text, write_value};
 
 /// A scalar that identifies an item. Whole numbers are one value however they were written, as JSON has them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::Registry;
-use crate::decode::{Strictness, decode_value};
+use crate::codec::decode::{Strictness, decode_value};
 use crate::json::list;
 use crate::resources::HORIZONTAL_POD_AUTOSCALERS;
 

@@ -13,10 +13,11 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Resource, Subresource};
 use crate::Fields::{All, Only};
+use crate::codec::pem;
+use crate::codec::pem::CaBundleError;
 use crate::json::list;
-use crate::pem::CaBundleError;
 use crate::schema::Schema;
-use crate::{Fields, GroupResource, GroupVersion, Gvk, Object, pem};
+use crate::{Fields, GroupResource, GroupVersion, Gvk, Object};
 
 const VERSION: Fields = Only(&[("name", All), ("served", All), ("storage", All), ("subresources", All)]);
 const HEAD: Fields = Only(&[("spec", Only(&[("names", All), ("scope", All), ("versions", VERSION)])), ("status", All)]);

@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::decode::{Strictness, decode_value};
+use crate::codec::decode::{Strictness, decode_value};
 use crate::resources::{DEPLOYMENT, DEPLOYMENTS, EVENTS, PODS};
 
 #[test]

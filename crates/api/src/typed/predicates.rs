@@ -8,7 +8,7 @@ use super::{
     Condition, Container, ContainerPort, ContainerStatus, Endpoint, FromJson, Job, List, Node, ObjectMeta, Pod,
     PodSpec, PodStatus, Service, ServicePort,
 };
-use crate::pod;
+use crate::workload::pod;
 
 /// The type of the condition that says whether a pod or a node can serve.
 pub const READY: &str = "Ready";

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use coracle_api::decode::{Strictness, decode_value};
+use coracle_api::codec::decode::{Strictness, decode_value};
 use coracle_api::json::set_kind;
 use coracle_api::schema::TypeId;
 use coracle_api::{Gvk, Resource, Status};
@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use super::matching::{Matcher, Operation};
 use crate::context::Context;
-use crate::custom::Custom;
-use crate::decode;
+use crate::extension::custom::Custom;
+use crate::request::decode;
 use crate::request::options::DeleteOptions;
 
 /// One operation on one object. The resource, the subresource and the user are those of the [`Context`].

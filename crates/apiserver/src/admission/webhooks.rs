@@ -22,7 +22,7 @@ use super::attributes::Versioned;
 use super::matching::Matcher;
 use super::{Attributes, PATCH_ANNOTATION, Reinvocation, annotate, warn};
 use crate::context::Context;
-use crate::webhook::{Reply, WebhookCall};
+use crate::extension::webhook::{Reply, WebhookCall};
 
 /// Room for an answer that repeats both objects, as many webhooks do, and replaces one of them in base64.
 const ANSWER_BYTES_MAX: usize = 12 << 20;

@@ -4,7 +4,7 @@ use coracle_api::LabelSelector;
 use coracle_kinds::custom::ScalePaths;
 use serde_json::{Value, json};
 
-use crate::custom::Custom;
+use crate::extension::custom::Custom;
 
 /// The paths behind the Scale of a custom resource; `None` for a built-in one.
 pub(crate) fn paths_of(custom: Option<&Custom>) -> Option<&ScalePaths> {

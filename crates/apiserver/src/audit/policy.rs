@@ -2,7 +2,8 @@
 //!
 //! Source: `audit.k8s.io/v1` `Policy` and `k8s.io/apiserver/pkg/audit/policy`.
 
-use coracle_api::{UserInfo, yaml};
+use coracle_api::UserInfo;
+use coracle_api::codec::yaml;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -1,11 +1,14 @@
 //! What a request asks of which object, for a driver that selects requests by that.
 
-use coracle_api::{Body, ObjectKey, Registry, Request, yaml};
+use coracle_api::codec::yaml;
+use coracle_api::{Body, ObjectKey, Registry, Request};
 use serde_json::Value;
 
 use super::Verb;
-use super::path::{self, Target};
-use crate::decode;
+use super::path::{
+    Target, {self},
+};
+use crate::request::decode;
 
 /// A request for a served resource.
 #[derive(Clone, Debug, PartialEq, Eq)]

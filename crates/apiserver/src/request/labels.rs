@@ -3,7 +3,9 @@
 use coracle_api::{Method, Registry, Request};
 
 use super::Verb;
-use super::path::{self, Target};
+use super::path::{
+    Target, {self},
+};
 
 /// The labels of `apiserver_request_total`, without the code. All but the verb are empty for a path that names no served resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

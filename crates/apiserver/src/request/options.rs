@@ -1,6 +1,6 @@
 //! The query as `ListOptions`, `CreateOptions`, `UpdateOptions`, `PatchOptions` and `DeleteOptions`, with Kubernetes' checks.
 
-use coracle_api::decode::Strictness;
+use coracle_api::codec::decode::Strictness;
 use coracle_api::json::strings;
 use coracle_api::{Cause, FieldSelector, LabelSelector, Request, Resource, Revision, Status};
 use coracle_kinds::rules::Rules;

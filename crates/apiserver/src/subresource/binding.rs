@@ -8,12 +8,13 @@ use coracle_kinds::builtin::{add_topology, rules_of};
 use coracle_store::{Precondition, View};
 use serde_json::{Value, json};
 
+use crate::admission;
 use crate::context::Context;
 use crate::proposal::{Finish, Proposal, check_storable, put_body};
+use crate::request::decode;
 use crate::request::options::WriteOptions;
 use crate::step::Step;
 use crate::verb::create::check_namespace;
-use crate::{admission, decode};
 
 /// How conflicts of a binding name it.
 const BINDINGS: GroupResource = GroupResource::builtin("", "pods/binding");

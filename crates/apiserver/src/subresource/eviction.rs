@@ -8,13 +8,16 @@ use coracle_base::Now;
 use coracle_kinds::validation::field::invalid_cause;
 use serde_json::{Value, json};
 
+use crate::admission;
 use crate::context::Context;
 use crate::proposal::Finish;
+use crate::request::decode;
 use crate::request::options::{DeleteOptions, WriteOptions};
 use crate::step::Step;
-use crate::verb::delete::{self, Plan};
+use crate::verb::delete::{
+    Plan, {self},
+};
 use crate::verb::get::existing;
-use crate::{admission, decode};
 
 /// Deletes the pod that the path names, with the options that the body gives.
 pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {

@@ -14,13 +14,14 @@ use serde_json::{Value, json};
 use crate::answer::Shape;
 use crate::answer::scale::{paths_of, scale_of};
 use crate::context::Context;
-use crate::custom::Custom;
+use crate::extension::custom::Custom;
+use crate::request::decode;
 use crate::request::options::WriteOptions;
 use crate::step::Step;
 use crate::verb::create::{metadata_of, value_of};
 use crate::verb::get::current;
 use crate::verb::{apply, patch, update as whole};
-use crate::{admission, decode, managed_fields};
+use crate::{admission, managed_fields};
 
 /// GET.
 pub(super) fn get(context: &mut Context<'_>) -> Result<Step, Status> {

@@ -11,16 +11,18 @@ use coracle_api::{Cause, GroupResource, GroupVersion, Gvk, Object, ObjectKey, St
 use coracle_kinds::validation::field::invalid_cause;
 use serde_json::{Value, json};
 
+use crate::admission;
 use crate::answer::value_response;
-use crate::callout::{Asked, Callout, Purpose};
+use crate::auth::service_account;
+use crate::auth::service_account::Bound;
 use crate::context::Context;
+use crate::extension::callout::{Asked, Callout, Purpose};
 use crate::managed_fields::track_unstored;
+use crate::request::decode;
 use crate::request::options::WriteOptions;
-use crate::service_account::Bound;
 use crate::step::Step;
 use crate::verb::create::metadata_of;
 use crate::verb::get::existing;
-use crate::{admission, decode, service_account};
 
 const GROUP: &str = "authentication.k8s.io";
 const KIND: &str = "TokenRequest";

@@ -1,18 +1,21 @@
 //! Server-side apply: the body is everything that a manager wants of an object.
 
 use coracle_api::apply::{ApplyError, ApplyOptions};
-use coracle_api::decode::{Strictness, decode_value};
+use coracle_api::codec::decode::{Strictness, decode_value};
+use coracle_api::codec::yaml;
 use coracle_api::manifest::{REPLACE_KUBECTL, Stage};
-use coracle_api::{Body, Request, Status, apply as applying, yaml};
+use coracle_api::{Body, Request, Status, apply as applying};
 use serde_json::Value;
 
 use crate::answer::Shape;
 use crate::context::Context;
-use crate::decode::{not_yaml, unreadable, with_kind};
 use crate::managed_fields::{Change, Converter};
+use crate::request::decode::{not_yaml, unreadable, with_kind};
 use crate::request::options::WriteOptions;
 use crate::step::Step;
-use crate::verb::create::{self, metadata_of, value_of};
+use crate::verb::create::{
+    metadata_of, value_of, {self},
+};
 use crate::verb::patch::check_names;
 use crate::verb::update;
 

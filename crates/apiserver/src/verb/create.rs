@@ -11,9 +11,10 @@ use crate::admission::Operation;
 use crate::answer::Shape;
 use crate::context::Context;
 use crate::proposal::{Finish, Proposal, put};
+use crate::request::decode;
 use crate::request::options::WriteOptions;
 use crate::step::Step;
-use crate::{admission, decode, error, managed_fields, store_quota};
+use crate::{admission, error, managed_fields, store_quota};
 
 /// How long a generated name's base may be, so that five characters more still make a label.
 const GENERATE_NAME_BASE_MAX: usize = 58;

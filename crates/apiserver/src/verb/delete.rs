@@ -12,14 +12,15 @@ use coracle_api::{GroupResource, Object, ObjectKey, Response, Status, StatusDeta
 use serde_json::Value;
 
 use self::grace::Grace;
+use crate::admission;
 use crate::answer::Shape;
 use crate::context::Context;
 use crate::proposal::{Finish, Proposal, put, removal};
+use crate::request::decode;
 use crate::request::options::DeleteOptions;
 use crate::step::Step;
 use crate::verb::create::value_of;
 use crate::verb::get::current;
-use crate::{admission, decode};
 
 /// Deletes the object that the path names.
 pub(crate) fn delete(context: &mut Context<'_>) -> Result<Step, Status> {

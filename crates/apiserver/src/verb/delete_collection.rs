@@ -2,14 +2,17 @@
 
 use coracle_api::{ObjectKey, Status};
 
+use crate::admission;
 use crate::admission::Operation;
 use crate::context::Context;
 use crate::proposal::Proposal;
+use crate::request::decode;
 use crate::request::options::ListOptions;
 use crate::step::Step;
-use crate::verb::delete::{self, Plan};
+use crate::verb::delete::{
+    Plan, {self},
+};
 use crate::verb::list;
-use crate::{admission, decode};
 
 /// Lists the objects to delete; the answer is the list as it was before.
 pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Status> {

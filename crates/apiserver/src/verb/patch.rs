@@ -4,7 +4,7 @@ mod pod_status;
 
 use std::borrow::Cow;
 
-use coracle_api::decode::{DecodeError, Strictness, decode_value};
+use coracle_api::codec::decode::{DecodeError, Strictness, decode_value};
 use coracle_api::schema::TypeId;
 use coracle_api::{Body, Reason, Request, Status, StatusDetails, patch as patches};
 use coracle_kinds::validation::field::field_cause;
@@ -12,13 +12,14 @@ use serde_json::Value;
 
 use crate::answer::Shape;
 use crate::context::Context;
+use crate::managed_fields;
+use crate::request::decode;
 use crate::request::negotiate::media_type;
 use crate::request::options::WriteOptions;
 use crate::step::Step;
 use crate::verb::create::{check_name, value_of};
 use crate::verb::get::current;
 use crate::verb::update;
-use crate::{decode, managed_fields};
 
 /// The types of patches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +124,11 @@ pub(crate) fn decoded(
         Ok(decoded) => {
             context.warnings.extend(decoded.warnings);
             if type_id.is_custom() {
-                crate::custom::check_kind(&decode::meta_of(&decoded.value), &context.resource.gvk, &context.path.name)?;
+                crate::extension::custom::check_kind(
+                    &decode::meta_of(&decoded.value),
+                    &context.resource.gvk,
+                    &context.path.name,
+                )?;
             }
             Ok(decode::with_kind(context.resource, decoded.value))
         }

@@ -10,12 +10,15 @@ use serde_json::Value;
 
 use crate::answer::Shape;
 use crate::context::Context;
-use crate::custom::Custom;
+use crate::extension::custom::Custom;
 use crate::proposal::{Finish, Proposal, put, removal};
+use crate::request::decode;
 use crate::request::options::WriteOptions;
 use crate::step::Step;
-use crate::verb::create::{self, check_name, check_namespace, metadata_of, value_of};
-use crate::{admission, decode, error, managed_fields};
+use crate::verb::create::{
+    check_name, check_namespace, metadata_of, value_of, {self},
+};
+use crate::{admission, error, managed_fields};
 
 /// The fields that a client cannot change. The server copies them from the stored object.
 const SERVER_FIELDS: [&str; 4] = ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];

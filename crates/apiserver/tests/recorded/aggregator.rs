@@ -5,7 +5,7 @@ mod sweeps;
 use coracle_api::Method::{Delete, Get, Post};
 use coracle_api::resources::API_SERVICES;
 use coracle_api::{Request, Response, UserInfo};
-use coracle_apiserver::aggregator::Checker;
+use coracle_apiserver::extension::aggregator::Checker;
 use coracle_apiserver::{TunnelSpec, WebhookOutcome};
 use serde_json::{Value, json};
 

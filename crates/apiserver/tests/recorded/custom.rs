@@ -13,7 +13,7 @@ const FOOS: &str = "/apis/ex.io/v1/namespaces/default/foos";
 const FOO: &str = "/apis/ex.io/v1/namespaces/default/foos/a";
 
 fn yaml(text: &str) -> Value {
-    coracle_api::yaml::parse(text.as_bytes()).unwrap()
+    coracle_api::codec::yaml::parse(text.as_bytes()).unwrap()
 }
 
 /// Version `v1`, served and stored. `spec` has the keywords of the schema of `spec`, in YAML's flow style.

@@ -1,7 +1,7 @@
 //! The external addresses of Services: the permission for them, and a cluster that denies them.
 
 use coracle_api::Method;
-use coracle_api::settings::ClusterSettings;
+use coracle_api::cluster::settings::ClusterSettings;
 use serde_json::{Value, json};
 
 use crate::harness::Server;

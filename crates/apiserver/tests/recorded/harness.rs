@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
-use coracle_api::settings::ClusterSettings;
+use coracle_api::cluster::settings::ClusterSettings;
 use coracle_api::{Attributes, Body, Method, Request, Response, UserInfo, canonical_json};
 use coracle_apiserver::{
     Callout, Heartbeats, Next, Proposed, RequestMachine, Resume, ServerOptions, TunnelSpec, Watcher, WebhookScript,

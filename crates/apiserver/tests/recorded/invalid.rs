@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use coracle_api::Method;
+use coracle_api::codec::yaml;
 use coracle_api::json::{items, text};
 use coracle_api::patch::merge_patch;
-use coracle_api::{Method, yaml};
 use serde_json::Value;
 
 use crate::harness::Server;

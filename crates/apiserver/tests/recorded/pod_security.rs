@@ -1,6 +1,6 @@
 //! The effect of a namespace's labels `pod-security.kubernetes.io/*` on writes.
 
-use coracle_api::settings::{ClusterSettings, PodSecurityLevel};
+use coracle_api::cluster::settings::{ClusterSettings, PodSecurityLevel};
 use coracle_api::{Method, Response};
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_api::settings::ClusterSettings;
+use coracle_api::cluster::settings::ClusterSettings;
 use coracle_api::{Method, UserInfo};
 use serde_json::{Value, json};
 

@@ -4,11 +4,15 @@ use std::sync::Arc;
 
 use bumpalo::Bump;
 
-use super::estimate::{self, Estimate};
+use super::estimate::{
+    Estimate, {self},
+};
 use super::infer::instantiate;
 use super::{Checked, Checker, nodes};
 use crate::cost::Cost;
-use crate::library::{self, Function, printf};
+use crate::library::{
+    Function, printf, {self},
+};
 use crate::meter::{Fault, Meter};
 use crate::node::{Access, Literal, Node};
 use crate::parse::{Expr, Form};

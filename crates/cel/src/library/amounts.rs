@@ -6,7 +6,9 @@ use semver::Version;
 
 use super::quantity::Amount;
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome, fault};
-use crate::value::Val::{self, Bool, Double, Int, Quantity, Semver, Str};
+use crate::value::Val::{
+    Bool, Double, Int, Quantity, Semver, Str, {self},
+};
 
 functions! { m;
     "quantity", "(string) Quantity", Parse {

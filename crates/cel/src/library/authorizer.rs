@@ -5,7 +5,9 @@ use serde_json::Value;
 
 use self::Stage::{Group, Path, Resource, Start};
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome};
-use crate::value::Val::{self, Bool, Check as At, Decision, Str};
+use crate::value::Val::{
+    Bool, Check as At, Decision, Str, {self},
+};
 use crate::{Check, types};
 
 /// How far the chain has come. Each stage is a type of its own.

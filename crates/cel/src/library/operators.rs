@@ -3,7 +3,9 @@
 use super::{convert, time};
 use crate::compare::{concatenate, equal, order, position};
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome, fault};
-use crate::value::Val::{self, Bool, Bytes, Double, Duration, Int, List, Map, Null, Optional, Str, Timestamp, Uint};
+use crate::value::Val::{
+    Bool, Bytes, Double, Duration, Int, List, Map, Null, Optional, Str, Timestamp, Uint, {self},
+};
 
 pub(super) const OVERFLOW: Fault<'static> = Fault::Failed("integer overflow");
 pub(super) const UNSIGNED_OVERFLOW: Fault<'static> = Fault::Failed("unsigned integer overflow");

@@ -3,7 +3,9 @@
 use super::convert;
 use super::strings::quote;
 use crate::meter::{Meter, Outcome, fault};
-use crate::value::Val::{self, Bool, Bytes, Double, Duration, Int, Map, Null, Str, Timestamp, Uint};
+use crate::value::Val::{
+    Bool, Bytes, Double, Duration, Int, Map, Null, Str, Timestamp, Uint, {self},
+};
 use crate::value::{List, deeper};
 
 enum Piece<'t> {

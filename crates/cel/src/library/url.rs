@@ -4,12 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use coracle_api::percent;
+use coracle_api::codec::percent;
 
 use crate::Type;
 use crate::meter::{Meter, Outcome, fault};
 use crate::value::Map;
-use crate::value::Val::{self, Bool, Str};
+use crate::value::Val::{
+    Bool, Str, {self},
+};
 
 /// The parts of a URL as they were written.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

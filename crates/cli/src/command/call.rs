@@ -4,7 +4,9 @@ use anyhow::Result;
 use http::Method;
 
 use crate::args::Call;
-use crate::connection::{self, answer, encode};
+use crate::connection::{
+    answer, encode, {self},
+};
 use crate::terminal::write;
 
 pub(crate) async fn run(call: Call) -> Result<()> {

@@ -9,7 +9,9 @@ use anyhow::{Context as _, Result};
 use clap::Parser as _;
 
 use crate::args::{Args, Command, Image, ImageCommand, Members, MembersCommand, Shell, Token, TokenCommand, Which};
-use crate::connection::{self, encode};
+use crate::connection::{
+    encode, {self},
+};
 use crate::help;
 use crate::terminal::say;
 

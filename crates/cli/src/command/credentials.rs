@@ -1,13 +1,17 @@
 //! `coracle credentials`: what curl needs, as variables of a shell. The token is a ServiceAccount's, so it expires and can be revoked.
 
 use anyhow::{Context as _, Result, bail};
-use coracle::program::{self, Verb};
+use coracle::program::{
+    Verb, {self},
+};
 use coracle::{ApplyOptions, Manifest};
 use http::Method;
 use serde_json::json;
 
 use crate::args::Credentials;
-use crate::connection::{self, Connection, encode};
+use crate::connection::{
+    Connection, encode, {self},
+};
 use crate::kubeconfig;
 use crate::manifest::fingerprint;
 use crate::terminal::{note, say};

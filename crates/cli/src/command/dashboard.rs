@@ -10,7 +10,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::args::Which;
-use crate::connection::{self, Connection};
+use crate::connection::{
+    Connection, {self},
+};
 use crate::kubeconfig;
 use crate::terminal::{note, say};
 

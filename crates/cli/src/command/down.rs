@@ -10,8 +10,12 @@ use http::Method;
 
 use super::claims;
 use crate::args::Down;
-use crate::connection::{self, Connection};
-use crate::kubeconfig::{self, Entry};
+use crate::connection::{
+    Connection, {self},
+};
+use crate::kubeconfig::{
+    Entry, {self},
+};
 use crate::terminal::{ask, say};
 use crate::{full_disk, server_file};
 use resolve::Target;

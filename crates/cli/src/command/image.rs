@@ -7,7 +7,9 @@ use coracle::program::{ImageDetails, ImageRecord};
 use http::Method;
 
 use crate::args::{ImageCommand, Which};
-use crate::connection::{self, Connection, encode};
+use crate::connection::{
+    Connection, encode, {self},
+};
 use crate::terminal::{note, say};
 
 const PATH: &str = "/coracle/v1/images";

@@ -7,11 +7,19 @@ use anyhow::{Context as _, Result, bail};
 use http::Method;
 use serde_json::Value;
 
-use super::members::{self, text};
+use super::members::{
+    text, {self},
+};
 use crate::args::{KeysCommand, Which};
-use crate::connection::{self, Connection};
-use crate::kubeconfig::{self, Context, Entry};
-use crate::terminal::{self, note, say};
+use crate::connection::{
+    Connection, {self},
+};
+use crate::kubeconfig::{
+    Context, Entry, {self},
+};
+use crate::terminal::{
+    note, say, {self},
+};
 
 /// The number and interval of the checks whether the members and this machine's contexts have the new keys.
 const LOOKS: u32 = 50;

@@ -4,7 +4,9 @@ use anyhow::{Result, bail};
 use serde_json::Value;
 
 use crate::args::Kubeconfig;
-use crate::connection::{self, Connection};
+use crate::connection::{
+    Connection, {self},
+};
 use crate::kubeconfig;
 use crate::terminal::say;
 

@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
-use coracle::api::percent;
+use coracle::api::codec::percent;
 use http::Method;
 use serde_json::Value;
 
 use crate::args::{Output, Which};
-use crate::connection::{self, answer};
+use crate::connection::{
+    answer, {self},
+};
 use crate::terminal::{data, note, say, table, write};
 
 /// How much of a file is read. The server refuses far less, and names its bound.

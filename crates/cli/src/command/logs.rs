@@ -8,7 +8,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::json;
 
 use crate::args::Logs;
-use crate::connection::{self, Connection, encode};
+use crate::connection::{
+    Connection, encode, {self},
+};
 use crate::terminal::write;
 
 pub(crate) async fn run(logs: Logs) -> Result<()> {

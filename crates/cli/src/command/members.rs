@@ -9,9 +9,13 @@ use serde_json::Value;
 
 use super::claims;
 use crate::args::{Members, MembersCommand, OneMember, Which};
-use crate::connection::{self, Connection};
+use crate::connection::{
+    Connection, {self},
+};
 use crate::kubeconfig;
-use crate::terminal::{self, note, say, table};
+use crate::terminal::{
+    note, say, table, {self},
+};
 
 const PATH: &str = "/coracle/v1/members";
 /// All Secrets but the join tokens, which `keys replace` ends; and how many of them a removal lists.

@@ -20,7 +20,9 @@ use anyhow::{Context as _, Result, bail};
 use coracle_disk::NewFile;
 
 use crate::args::Service;
-use crate::connection::{self, Connection};
+use crate::connection::{
+    Connection, {self},
+};
 use crate::terminal::say;
 #[cfg(target_os = "macos")]
 use launchd::Manager;

@@ -9,7 +9,9 @@ use coracle::why::{Machine, Members, Overview, Role, Tally, relative};
 use indicatif::HumanBytes;
 
 use crate::args::{Status, Which};
-use crate::connection::{self, encode};
+use crate::connection::{
+    encode, {self},
+};
 use crate::terminal::{Tone, columns, data, paint, say};
 
 /// How many node ports fit the screen.

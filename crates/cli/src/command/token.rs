@@ -6,7 +6,9 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::args::{TokenCommand, Which};
-use crate::connection::{self, Connection};
+use crate::connection::{
+    Connection, {self},
+};
 use crate::terminal::{note, say, table};
 
 const PATH: &str = "/coracle/v1/tokens";

@@ -6,21 +6,28 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use coracle::program::{self, ProgramOptions as _, Verb};
+use coracle::program::{
+    ProgramOptions as _, Verb, {self},
+};
 use coracle::{Applied, ApplyOptions, AuditOptions, Cluster, Manifest};
 use http::Method;
 use serde_json::{Value, json};
 
 use crate::args::{Audit, Docker, HostNetwork, Network, Up};
-use crate::background;
-use crate::connection::{self, Connection};
-use crate::descriptions;
-use crate::full_disk;
-use crate::kubeconfig::{self, Entry, Owner, Written};
-use crate::manifest::{self, Manifests};
-use crate::progress;
-use crate::server_file::{self, SLOW_STOP, ServerLock};
+use crate::connection::{
+    Connection, {self},
+};
+use crate::kubeconfig::{
+    Entry, Owner, Written, {self},
+};
+use crate::manifest::{
+    Manifests, {self},
+};
+use crate::server_file::{
+    SLOW_STOP, ServerLock, {self},
+};
 use crate::terminal::{interrupted, note, say};
+use crate::{background, descriptions, full_disk, progress};
 
 /// The number and interval of the checks before a node port counts as closed.
 const PORT_TRIES: u32 = 20;

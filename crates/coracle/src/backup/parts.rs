@@ -1,6 +1,8 @@
 //! The images and volumes of a backup. Each takes three sections: its [`Part`], its bytes, and the reason why those are incomplete.
 
-use std::io::{self, Read};
+use std::io::{
+    Read, {self},
+};
 
 use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUMES;
@@ -13,7 +15,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::image_copies::Copies;
-use crate::transfer::{self, CHUNKS_MAX, Chunks};
+use crate::transfer::{
+    CHUNKS_MAX, Chunks, {self},
+};
 use crate::volumes::Volumes;
 
 /// The largest description of a part, and the longest reason.

@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use coracle_network::ingress::{self, IngressOptions, IngressTls};
+use coracle_network::ingress::{
+    IngressOptions, IngressTls, {self},
+};
 use coracle_network::{Opens, dns, services};
 
 use crate::member::{Member, Process};

@@ -18,13 +18,14 @@ use serde_json::{Value, json};
 use super::request_body::RequestBody;
 use super::{body, method, passed_headers, query, upload};
 use crate::http::HttpServer;
-use crate::join::{self, CA_PATH, JOIN_PATH};
+use crate::join::{
+    CA_PATH, JOIN_PATH, {self},
+};
 use crate::keyring::{Credential, changes};
-use crate::removal;
-use crate::settings;
 use crate::supervisor::Order;
 use crate::transfer::{IMAGE_CONTENTS, IMAGE_OFFER, VOLUME_FILES};
 use crate::volumes::UPLOAD_PIECE_BYTES_MAX;
+use crate::{removal, settings};
 
 /// Users of this group may do everything. Routes that grant equal power require this group, regardless of roles.
 const MASTERS: &str = "system:masters";

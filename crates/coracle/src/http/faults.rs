@@ -8,7 +8,9 @@ use coracle_api::{Reason, Revision, Status, StatusDetails};
 use coracle_apiserver::RequestInfo;
 use coracle_engine::{Published, QuorumLoss, Readiness, unavailable};
 use coracle_store::View;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::{
+    BoxStream, {self},
+};
 use futures_util::{Stream, StreamExt as _};
 use serde::Deserialize;
 use serde_json::{Value, json};

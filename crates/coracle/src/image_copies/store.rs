@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coracle_api::images::ImageVersion;
+use coracle_api::cluster::images::ImageVersion;
 use coracle_engine::member_controller::LocalImage;
 use futures_util::future::BoxFuture;
 

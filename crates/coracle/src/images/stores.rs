@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_api::images::ImageVersion;
+use coracle_api::cluster::images::ImageVersion;
 use coracle_base::Timestamp;
 use coracle_engine::member_controller::LocalImage;
 use coracle_images::IMAGE_SIZE_MAX;
@@ -11,7 +11,9 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use ring::digest::{SHA256, digest};
 
 use crate::image_copies::store::{Store, Work};
-use crate::transfer::{self, Chunks};
+use crate::transfer::{
+    Chunks, {self},
+};
 
 /// The store of WebAssembly images.
 #[derive(Debug)]

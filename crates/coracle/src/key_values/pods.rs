@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coracle_api::Uid;
-use coracle_api::outgoing::KEY_VALUE_SERVER;
+use coracle_api::annotations::outgoing::KEY_VALUE_SERVER;
 use coracle_engine::worker::Call;
 use coracle_key_value::{Bucket, scope_of};
 use coracle_network::DataPlane;

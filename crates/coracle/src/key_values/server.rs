@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use coracle_api::outgoing::{ALLOWED_HOSTS, AllowedHosts, Transport};
+use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts, Transport};
 use coracle_api::resources::SECRETS;
 use coracle_api::{ObjectKey, Revision, Uid};
 use coracle_key_value::{BATCH_BYTES_MAX, Bucket, PAGE_KEYS, check, no_number, overflow};

@@ -1,5 +1,7 @@
 #[cfg(all(target_os = "linux", feature = "wasm"))]
-use std::time::{Duration, Instant};
+use std::time::Duration;
+#[cfg(all(target_os = "linux", feature = "wasm"))]
+use std::time::Instant;
 
 use super::*;
 use coracle_apiserver::LogOptions;

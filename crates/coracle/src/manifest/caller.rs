@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use coracle_api::{ObjectKey, Response, Status, percent};
+use coracle_api::codec::percent;
+use coracle_api::{ObjectKey, Response, Status};
 use coracle_store::View;
 use serde_json::Value;
 use tokio::sync::watch;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use coracle_api::codec::percent;
 use coracle_api::name::dns_label;
-use coracle_api::percent;
 
 use super::Entry;
 

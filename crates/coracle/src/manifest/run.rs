@@ -2,7 +2,9 @@
 
 use super::apply_set::ApplySet;
 use super::caller::Caller;
-use super::item::{self, Action, Item};
+use super::item::{
+    Action, Item, {self},
+};
 use super::options::ApplyOptions;
 use super::pass::Pass;
 use super::prune::Leftovers;

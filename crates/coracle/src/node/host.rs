@@ -5,8 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use coracle_api::Uid;
 use coracle_base::Timestamp;
-use coracle_network::DataPlane;
-use coracle_network::{dialer, guest_http};
+use coracle_network::{DataPlane, dialer, guest_http};
 use coracle_runtime::{
     Connecting, ConnectingHttp, ContainerId, Destination, KeyValueAnswering, KeyValueCall, KeyValueError,
     LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent, RuntimeHost,

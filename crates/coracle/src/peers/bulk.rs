@@ -17,7 +17,9 @@ use coracle_api::{Status, Uid, UserInfo};
 use coracle_apiserver::NodeUsage;
 use coracle_engine::worker::may_dial;
 use coracle_network::carry::both_ways;
-use coracle_network::dialer::{self, PodPort, Protocol, WhileEnding};
+use coracle_network::dialer::{
+    PodPort, Protocol, WhileEnding, {self},
+};
 use coracle_network::{Ending, Unanswered};
 use coracle_raft::{MemberId, Message as RaftMessage};
 use coracle_runtime::{ByteStream, OpenError};
@@ -37,15 +39,16 @@ use tower::ServiceExt as _;
 
 use super::credentials::BULK;
 use super::network::{Accepted, Network, UNBROKEN, late};
-use super::passage::{self, Passage};
+use super::passage::{
+    Passage, {self},
+};
 use super::revocable::Revocable;
 use super::roster::Verdict;
 use super::snapshot::{PIECE_BYTES, StateId};
 use super::{MemberReport, SentSnapshot, workers};
-use crate::http::HttpServer;
 use crate::http::fair::StreamPermit;
 use crate::http::request_body::RequestBody;
-use crate::http::{PassedOn, Trusted, body as http_body_of};
+use crate::http::{HttpServer, PassedOn, Trusted, body as http_body_of};
 
 /// The header with the user of a forwarded request.
 const USER: &str = "coracle-user";

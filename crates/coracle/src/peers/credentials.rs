@@ -15,7 +15,9 @@ use rustls::server::{ClientHello, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 
 use crate::member_file::WorkerCertificates;
-use crate::tls::{self, Authority, provider};
+use crate::tls::{
+    Authority, provider, {self},
+};
 use crate::{Error, ErrorKind};
 
 /// The protocols between members: for Raft's messages, for requests, and for a connection that carries one of the others.

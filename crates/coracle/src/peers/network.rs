@@ -24,7 +24,9 @@ use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
-use super::credentials::{self, BULK, CONTROL, Credentials, PATH};
+use super::credentials::{
+    BULK, CONTROL, Credentials, PATH, {self},
+};
 use super::frame;
 use super::incarnations::Incarnations;
 use super::paths::{Path, Paths, Transport};

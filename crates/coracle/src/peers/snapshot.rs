@@ -2,9 +2,8 @@
 //!
 //! The member uses a snapshot only when it is complete and matches its sender's description.
 
-use std::fs;
-use std::io;
 use std::sync::Mutex;
+use std::{fs, io};
 
 use bytes::Bytes;
 use coracle_disk::DataDirectory;

@@ -7,7 +7,9 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::{Reason, Revision, Status, UserInfo};
 use coracle_base::wire;
-use coracle_engine::worker::{self, ApiCall, Call, Feed, Item, Permitted, Position, VERSION};
+use coracle_engine::worker::{
+    ApiCall, Call, Feed, Item, Permitted, Position, VERSION, {self},
+};
 use coracle_engine::{Input, MemberRecord, Wants};
 use coracle_raft::MemberId;
 use coracle_runtime::{KeyValueError, canonical_image_name};

@@ -9,8 +9,7 @@ use coracle_api::resources::NODES;
 use coracle_network::host_network::{Helpers, SourceNat, Starting};
 use coracle_node::{NodeConfig, RuntimeInfo};
 use coracle_runtime::{ByteStream, Runtime, RuntimeKind};
-use coracle_runtime_docker::{Connector, HelperOptions, start_helper};
-use coracle_runtime_docker::{DockerOptions, DockerRuntime};
+use coracle_runtime_docker::{Connector, DockerOptions, DockerRuntime, HelperOptions, start_helper};
 use futures_util::future::BoxFuture;
 
 use super::range;

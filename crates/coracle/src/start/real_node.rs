@@ -4,18 +4,28 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 #[cfg(feature = "wasm")]
-use coracle_api::interfaces;
+use coracle_api::annotations::interfaces;
 use coracle_disk::DataDirectory;
 use coracle_node::{Capacity, NodeAgent, NodeConfig, RuntimeFeature, RuntimeInfo};
 use coracle_runtime::{Runtime, RuntimeHost, RuntimeKind};
 use coracle_runtime_function::{FunctionOptions, FunctionRuntime};
 #[cfg(feature = "wasm")]
-use coracle_runtime_wasm::{Interface, NodeMemory, Placement, WASMTIME_VERSION, WasmRuntime};
+use coracle_runtime_wasm::Interface;
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::NodeMemory;
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::Placement;
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::WASMTIME_VERSION;
+#[cfg(feature = "wasm")]
+use coracle_runtime_wasm::WasmRuntime;
 use tokio::sync::mpsc;
 
 use super::machine::{describe_machine, machine_capacity};
 use super::registration::register;
-use super::supplies::{self, Meter};
+use super::supplies::{
+    Meter, {self},
+};
 #[cfg(feature = "wasm")]
 use crate::images;
 use crate::key_values::pods::Pods;

@@ -112,7 +112,8 @@ impl Series {
         self.container(pod, name, labels, usage);
         self.add("container_last_seen", labels, Some(self.at.as_secs()));
         self.add("container_threads", labels, Some(usage.processes).filter(|count| *count > 0));
-        let limit = container.and_then(|it| coracle_api::pod::quantity(&it.resources().json()["limits"]["memory"]));
+        let limit =
+            container.and_then(|it| coracle_api::workload::pod::quantity(&it.resources().json()["limits"]["memory"]));
         self.add("container_spec_memory_limit_bytes", labels, Some(limit.map_or(0, coracle_api::Quantity::units)));
         self.add("coracle_guest_requests_total", labels, usage.requests);
         self.add("coracle_guest_traps_total", labels, usage.traps);

@@ -339,7 +339,7 @@ async fn what_a_function_cannot_have_is_refused_with_the_reason() {
     let confined = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: hosts, annotations: {{{}: 'https://example.com'}}}},
         spec: {{containers: [{{name: c, image: lent}}]}}}}",
-        coracle::api::outgoing::ALLOWED_HOSTS
+        coracle::api::annotations::outgoing::ALLOWED_HOSTS
     );
     cluster.apply(&confined).await.unwrap();
     until_it_says(&cluster, "hosts", "restricts only WebAssembly").await;

@@ -4,7 +4,11 @@
 #[cfg(feature = "wasm")]
 extern crate self as wasmtime;
 #[cfg(feature = "wasm")]
-use coracle::wasmtime::{Result, ValRaw, component};
+use coracle::wasmtime::Result;
+#[cfg(feature = "wasm")]
+use coracle::wasmtime::ValRaw;
+#[cfg(feature = "wasm")]
+use coracle::wasmtime::component;
 
 mod backup;
 #[cfg(feature = "wasm")]

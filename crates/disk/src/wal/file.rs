@@ -8,7 +8,9 @@
 //! The file also holds a reserve: allocated space after the last record, which no other writer of the disk can take.
 
 use std::collections::VecDeque;
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{
+    Read as _, Seek as _, SeekFrom, Write as _, {self},
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

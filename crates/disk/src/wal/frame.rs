@@ -7,7 +7,9 @@
 //! At least one more sector follows the last record, and is durable before that record is begun. So no crash leaves a file that ends
 //! inside a record or right after one. Such a file was truncated, and may have lost any number of records.
 
-use std::io::{self, BufReader, Read as _};
+use std::io::{
+    BufReader, Read as _, {self},
+};
 
 use super::file::ReadError;
 use crate::files::File;

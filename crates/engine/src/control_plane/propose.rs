@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use coracle_base::{Instant, Now};
-use coracle_raft::{self as raft, MemberId};
+use coracle_raft::{
+    MemberId, {self as raft},
+};
 use coracle_store::{Entry, Transaction};
 
 use super::ControlPlane;

@@ -9,8 +9,7 @@ use coracle_raft::{Config, MemberId, PersistId};
 use coracle_store::StoreOptions;
 
 use super::*;
-use crate::Wants;
-use crate::{AutopilotOptions, ControlPlaneOptions, PeerMessage, Restored, SNAPSHOT_AFTER_BYTES};
+use crate::{AutopilotOptions, ControlPlaneOptions, PeerMessage, Restored, SNAPSHOT_AFTER_BYTES, Wants};
 
 /// Three members on a network that loses nothing.
 struct Group {

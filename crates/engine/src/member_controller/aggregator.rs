@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_api::resources::{API_SERVICES, ENDPOINT_SLICES, NAMESPACES, SERVICES};
 use coracle_api::{Method, Object, ObjectKey, Request, Response, Status};
-use coracle_apiserver::aggregator::{Backend, Checker, Probe, Sweep};
+use coracle_apiserver::extension::aggregator::{Backend, Checker, Probe, Sweep};
 use coracle_apiserver::{ServerOptions, WebhookOutcome};
 use coracle_controllers::Watch;
 use coracle_store::View;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_api::images::{ClusterImage, IMAGES, ImageCopy, ImageVersion};
+use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageCopy, ImageVersion};
 use coracle_api::resources::NODES;
 use coracle_api::{Attributes, ObjectKey, Revision, canonical_json};
 use coracle_base::Instant;

@@ -5,7 +5,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use coracle_api::images::IMAGES;
+use coracle_api::cluster::images::IMAGES;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Object, ObjectKey};
 use coracle_controllers::Watch;

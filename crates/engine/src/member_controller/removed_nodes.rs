@@ -13,7 +13,8 @@ use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::json;
 
 use super::{Context, MemberController, Requeue, Step};
-use crate::{CLUSTERS, MemberRecord, Wants, removed_node};
+use crate::membership::removed_node;
+use crate::{CLUSTERS, MemberRecord, Wants};
 
 const USER: &str = "system:coracle:members";
 

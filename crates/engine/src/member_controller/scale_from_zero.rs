@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use coracle_api::annotations::scale_to_zero::{COMPONENT, Scaled};
 use coracle_api::events::{EventRecord, EventType};
-use coracle_api::scale_to_zero::{COMPONENT, Scaled};
 use coracle_api::{Method, ObjectKey, Request, UserInfo};
 use coracle_controllers::Watch;
 

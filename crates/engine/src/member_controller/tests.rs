@@ -1,9 +1,9 @@
 use std::collections::BTreeMap;
 
+use coracle_api::annotations::scale_to_zero::ANNOTATION;
 use coracle_api::resources::{
     API_SERVICES, CERTIFICATE_SIGNING_REQUESTS, DEPLOYMENTS, NAMESPACES, PERSISTENT_VOLUMES, SECRETS,
 };
-use coracle_api::scale_to_zero::ANNOTATION;
 use coracle_api::storage::{FOLDER, attribute};
 use coracle_api::{Body, Status, canonical_json};
 use coracle_base::Instant;
@@ -251,7 +251,7 @@ fn removed_nodes(node: &str) -> (Driver<RemovedNodes>, ObjectKey) {
     let mut driver = Driver::new(RemovedNodes::new(coracle_raft::MemberId(1), "desk".into()));
     driver.put(&ObjectKey::new(NODES, "", node), json!({}), &[]);
     driver.put(&ObjectKey::new(coracle_api::resources::PODS, "shop", "db-0"), json!({}), &[("spec.nodeName", node)]);
-    let Write::Put { key, .. } = crate::removed_node::mark(node) else { panic!("a mark is an object") };
+    let Write::Put { key, .. } = crate::membership::removed_node::mark(node) else { panic!("a mark is an object") };
     driver.put(&key, json!({}), &[]);
     (driver, key)
 }

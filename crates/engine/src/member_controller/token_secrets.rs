@@ -2,10 +2,10 @@
 //!
 //! Source of the rules: Kubernetes' token controller.
 
+use coracle_api::cluster::settings::CLUSTERS;
 use coracle_api::resources::{SECRETS, SERVICE_ACCOUNTS};
-use coracle_api::settings::CLUSTERS;
 use coracle_api::{Method, Object, ObjectKey, Request, UserInfo};
-use coracle_apiserver::service_account::claims_for_secret;
+use coracle_apiserver::auth::service_account::claims_for_secret;
 use coracle_controllers::Watch;
 use coracle_store::View;
 use serde_json::{Value, json};

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
-use coracle_api::storage::{self, AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute};
+use coracle_api::storage::{
+    AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute, {self},
+};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
 use coracle_controllers::Watch;
@@ -220,7 +222,7 @@ fn users(view: &View, volume: &Object) -> Vec<Arc<Object>> {
     let Some(claim) = storage::claim_of(volume) else { return Vec::new() };
     let uses = |pod: &&Arc<Object>| {
         !pod.attribute("spec.nodeName").is_empty()
-            && !coracle_api::pod::is_terminal(pod.attribute("status.phase"))
+            && !coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"))
             && storage::claims_of(pod).any(|own| own == claim)
     };
     view.list(&PODS, Some(&claim.namespace)).filter(uses).cloned().collect()

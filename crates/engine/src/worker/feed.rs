@@ -5,17 +5,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coracle_api::Fields::{self, All, Only};
-use coracle_api::images::{ClusterImage, IMAGES};
+use coracle_api::Fields::{
+    All, Only, {self},
+};
+use coracle_api::annotations::outgoing::{AUTHORITIES, CLIENT_CERTIFICATE, KEY_VALUE_SERVER, authorities};
+use coracle_api::annotations::scale_to_zero::{
+    Scaled, {self},
+};
+use coracle_api::cluster::images::{ClusterImage, IMAGES};
+use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::json::items;
-use coracle_api::outgoing::{AUTHORITIES, CLIENT_CERTIFICATE, KEY_VALUE_SERVER, authorities};
 use coracle_api::resources::{
     CONFIG_MAPS, DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, KEY_VALUES, LEASES, NAMESPACES, NETWORK_POLICIES, NODES,
     PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICE_ACCOUNTS, SERVICES,
 };
-use coracle_api::scale_to_zero::{self, Scaled};
-use coracle_api::settings::SETTINGS;
-use coracle_api::storage::{self, MOVED_FROM, attribute};
+use coracle_api::storage::{
+    MOVED_FROM, attribute, {self},
+};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{GroupResource, Object, ObjectKey, Revision, Uid, canonical_json};
 use coracle_apiserver::ServerOptions;
@@ -25,7 +31,7 @@ use coracle_store::View;
 use serde_json::Value;
 
 use super::Item;
-use crate::node_feed::{references, with_volumes};
+use crate::node_set::node_feed::{references, with_volumes};
 use crate::{MEMBERS, MemberRecord, Wants, cluster_record};
 
 pub(super) const NODE_NAME: &str = "spec.nodeName";

@@ -5,12 +5,16 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use coracle_api::images::{CONTAINER_IMAGES, ClusterImage, ImageCopy};
-use coracle_api::interfaces::{IMAGE_IMPORTS, LABEL_PREFIX};
+use coracle_api::annotations::interfaces::{IMAGE_IMPORTS, LABEL_PREFIX};
+use coracle_api::annotations::scale_to_zero::{
+    Scaled, {self},
+};
+use coracle_api::cluster::images::{CONTAINER_IMAGES, ClusterImage, ImageCopy};
 use coracle_api::json::items;
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS};
-use coracle_api::scale_to_zero::{self, Scaled};
-use coracle_api::storage::{self, AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute};
+use coracle_api::storage::{
+    AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute, {self},
+};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Reason, Request, Status, Uid, UserInfo};
 use coracle_apiserver::{Ranges, ServerOptions};
@@ -21,7 +25,7 @@ use serde_json::{Value, json};
 use super::ApiCall;
 use super::feed::{NODE_NAME, account_of, needs_of};
 use crate::member_controller::write_image;
-use crate::node_feed::with_volumes;
+use crate::node_set::node_feed::with_volumes;
 
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";

@@ -1,8 +1,10 @@
 //! Tests of a worker's view and of its writes. The worker's node is `w`.
 
-use coracle_api::images::{ClusterImage, IMAGES};
+use coracle_api::cluster::images::{ClusterImage, IMAGES};
 use coracle_api::resources::{CONFIG_MAPS, DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS, SECRETS};
-use coracle_api::storage::{self, FOLDER, MOVE, MOVED_FROM};
+use coracle_api::storage::{
+    FOLDER, MOVE, MOVED_FROM, {self},
+};
 use coracle_api::{GroupResource, UserInfo, canonical_json};
 use coracle_apiserver::ServerOptions;
 use coracle_base::Timestamp;
@@ -186,7 +188,8 @@ fn a_worker_changes_a_deployment_only_to_start_it_from_zero() {
     let (mut state, path) = (State::new(), "/apis/apps/v1/namespaces/n/deployments/web");
     let stopped = json!({"metadata": {"annotations": {"coracle.dev/scale-to-zero": "5m"}}, "spec": {"replicas": 0}});
     state.put(DEPLOYMENTS, "web", stopped, &[]);
-    let scaled = coracle_api::scale_to_zero::Scaled::of(state.0.view().by_uid(&"web".into()).unwrap()).unwrap();
+    let scaled =
+        coracle_api::annotations::scale_to_zero::Scaled::of(state.0.view().by_uid(&"web".into()).unwrap()).unwrap();
     assert!(!state.check(Method::Patch, path, scaled.patch(1)).unwrap().shows_answer);
     assert_eq!(state.check(Method::Patch, path, scaled.patch(9)).unwrap_err(), 403);
 }

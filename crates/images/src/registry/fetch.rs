@@ -15,7 +15,9 @@ use http::{HeaderValue, Method};
 use tempfile::NamedTempFile;
 use tokio::sync::Semaphore;
 
-use super::artifact::{self, Plan, Refusal};
+use super::artifact::{
+    Plan, Refusal, {self},
+};
 use super::error::Failure;
 use super::manifest::{DOCUMENT_BYTES_MAX, OciDescriptor, OciImageIndex, OciImageManifest, OciManifest};
 use super::unpack::Tree;

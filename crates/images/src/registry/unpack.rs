@@ -3,8 +3,12 @@
 //! Source: <https://github.com/opencontainers/image-spec/blob/main/layer.md#applying-changesets>.
 
 use std::cell::Cell;
-use std::fs::{self, File};
-use std::io::{self, Read, Seek as _};
+use std::fs::{
+    File, {self},
+};
+use std::io::{
+    Read, Seek as _, {self},
+};
 use std::path::{Component, Path, PathBuf};
 
 use tar::{Archive, Entry, EntryType};

@@ -73,7 +73,7 @@ fn asked(request: &Request) -> Result<Option<UserInfo>, Status> {
 
 /// Percent-decodes the key of an extra value. An invalid escape stays unchanged.
 fn unescaped(key: &str) -> String {
-    coracle_api::percent::decode_text(key).unwrap_or_else(|| key.to_owned())
+    coracle_api::codec::percent::decode_text(key).unwrap_or_else(|| key.to_owned())
 }
 
 /// Adds the groups that a user's name implies.

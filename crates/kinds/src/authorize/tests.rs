@@ -1,5 +1,4 @@
-use coracle_api::resources as r;
-use coracle_api::{Attributes as Fields, GroupResource, Method, Object, ObjectKey, Request, Revision};
+use coracle_api::{Attributes as Fields, GroupResource, Method, Object, ObjectKey, Request, Revision, resources as r};
 use coracle_base::Timestamp;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
 use serde_json::{Value, json};

@@ -1,7 +1,7 @@
 //! APIServices.
 
 use coracle_api::Status;
-use coracle_api::aggregation::local_status;
+use coracle_api::cluster::aggregation::local_status;
 use coracle_api::json::{condition, set, text};
 use coracle_base::Now;
 use serde_json::{Value, json};

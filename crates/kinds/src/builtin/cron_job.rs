@@ -1,6 +1,6 @@
 //! CronJobs. The template of their Jobs gets the checks of a Job, but not its defaults.
 
-use coracle_api::cron::{Schedule, Zone};
+use coracle_api::workload::cron::{Schedule, Zone};
 use coracle_base::Now;
 use serde_json::{Value, json};
 

@@ -1,7 +1,8 @@
 //! Deployments.
 
+use coracle_api::Status;
+use coracle_api::annotations::scale_to_zero;
 use coracle_api::json::{object_mut, restore, text};
-use coracle_api::{Status, scale_to_zero};
 use serde_json::{Value, json};
 
 use super::pod::warnings;

@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 
 use coracle_api::json::{entries, items, object_mut, present_mut, push, restore, set, text};
-use coracle_api::taint::NOT_READY;
 use coracle_api::typed::{Condition, Node};
+use coracle_api::workload::taint::NOT_READY;
 use coracle_api::{ObjectKey, Status, resources};
 use coracle_base::Now;
 use coracle_store::{DeferredOp, Pool, Render, Want};

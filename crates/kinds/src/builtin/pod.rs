@@ -8,8 +8,8 @@ mod table;
 mod update;
 pub(crate) mod warnings;
 
+use coracle_api::annotations::outgoing;
 use coracle_api::json::{entries, items, object_mut, restore, set, text};
-use coracle_api::outgoing;
 use coracle_api::typed::Volume;
 use coracle_api::{Attributes, Status, storage};
 use coracle_base::Now;
@@ -19,7 +19,9 @@ use crate::authorize::node::check_pod_status;
 use crate::rules::{Generation, Row, Rules, selectable};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::validation::field::{Causes, FieldPath};
-use crate::validation::pod_spec::{self, Owner};
+use crate::validation::pod_spec::{
+    Owner, {self},
+};
 use crate::validation::system::each_container;
 use crate::{pod_defaults, qos};
 

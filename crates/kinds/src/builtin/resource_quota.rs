@@ -1,7 +1,7 @@
 //! ResourceQuotas as objects. Admission enforces them.
 
+use coracle_api::cluster::quota::resource_of;
 use coracle_api::json::{entries, items, text};
-use coracle_api::quota::resource_of;
 use serde_json::{Value, json};
 
 use crate::rules::Check::{Code, Immutable};

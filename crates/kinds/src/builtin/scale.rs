@@ -1,7 +1,7 @@
 //! The bodies of subresources: Scale (`/scale`) and Binding (`/binding`).
 
+use coracle_api::annotations::outgoing;
 use coracle_api::json::text;
-use coracle_api::outgoing;
 use serde_json::{Value, json};
 
 use crate::rules::Check::Nonnegative;

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use coracle_api::decode::json_object_fault;
+use coracle_api::codec::decode::json_object_fault;
 use coracle_api::json::{default_zero, entries, object_mut, text};
 use serde_json::Value;
 

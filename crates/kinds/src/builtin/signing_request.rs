@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Status;
+use coracle_api::codec::pem::{
+    Block, {self},
+};
 use coracle_api::json::{items, items_mut, restore, set, text};
-use coracle_api::pem::{self, Block};
 use coracle_api::resources::CERTIFICATE_SIGNING_REQUESTS;
 use coracle_base::{Now, human_duration};
 use serde_json::{Value, json};

@@ -134,7 +134,9 @@ impl Keyword {
 /// A value of a schema as the decoder would leave it in an object: `1.0` is the integer 1.
 fn as_decoded(value: &Value) -> Value {
     match value {
-        Value::Number(number) if number.is_f64() => number.as_f64().map_or(Value::Null, coracle_api::decode::float),
+        Value::Number(number) if number.is_f64() => {
+            number.as_f64().map_or(Value::Null, coracle_api::codec::decode::float)
+        }
         Value::Array(list) => list.iter().map(as_decoded).collect(),
         Value::Object(map) => map.iter().map(|(name, value)| (name, as_decoded(value))).collect(),
         other => other.clone(),

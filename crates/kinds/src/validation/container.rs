@@ -178,7 +178,7 @@ fn check_resize_policy(policies: &[Value], pod: &PodContext, path: &FieldPath, c
         if !names.insert(name) {
             causes.duplicate(&path.index(index), name);
         }
-        causes.one_of(path, name, &coracle_api::pod::RESIZABLE);
+        causes.one_of(path, name, &coracle_api::workload::pod::RESIZABLE);
         causes.one_of(path, restart, &["NotRequired", "RestartContainer"]);
         if pod.never_restarts && restart != "NotRequired" {
             causes.invalid(path, restart, "must be 'NotRequired' when `restartPolicy` is 'Never'");

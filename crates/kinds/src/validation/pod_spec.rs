@@ -37,8 +37,9 @@ pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Ca
 pub(crate) fn check_own_annotations(annotations: &Value, path: &FieldPath, causes: &mut Causes) {
     for (key, value) in annotations.as_object().into_iter().flatten() {
         let text = value.as_str().unwrap_or_default();
-        let of_calls = || coracle_api::calls::CallSettings::default().set(key, text).map_err(str::to_owned);
-        if let Err(why) = coracle_api::outgoing::check(key, text).and_then(|()| of_calls()) {
+        let of_calls =
+            || coracle_api::annotations::calls::CallSettings::default().set(key, text).map_err(str::to_owned);
+        if let Err(why) = coracle_api::annotations::outgoing::check(key, text).and_then(|()| of_calls()) {
             causes.invalid(&path.key(key), value.clone(), why);
         }
     }

@@ -1,9 +1,10 @@
 //! Requests and limits of containers: names, amounts, and that no request is more than its limit.
 
-pub(crate) use coracle_api::pod::quantity;
+pub(crate) use coracle_api::workload::pod::quantity;
 
+use coracle_api::Quantity;
 use coracle_api::json::{entries, items};
-use coracle_api::{Quantity, pod};
+use coracle_api::workload::pod;
 use serde_json::Value;
 
 use super::field::{Causes, FieldPath};
@@ -92,7 +93,7 @@ pub(crate) fn check_amounts(list: &Value, path: &FieldPath, causes: &mut Causes)
 /// Checks that a name is one of Kubernetes' resources, or has a domain.
 pub(crate) fn check_resource_name(name: &str, path: &FieldPath, causes: &mut Causes) {
     let mut wrong = qualified_name(name);
-    let is_known = name == "storage" || coracle_api::quota::resource_of(name).is_some();
+    let is_known = name == "storage" || coracle_api::cluster::quota::resource_of(name).is_some();
     if wrong.is_empty() && !name.contains('/') && !is_known {
         wrong.push("must be a standard resource type or fully qualified".into());
     }

@@ -10,11 +10,12 @@ use tokio::net::UdpSocket;
 use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use super::endpoints::{self, Endpoint};
+use super::endpoints::{
+    Endpoint, {self},
+};
 use super::{Meant, Protocol, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint};
-use crate::DataPlane;
-use crate::dns;
 use crate::scale_to_zero::Hold;
+use crate::{DataPlane, dns};
 
 /// The largest datagram.
 pub(crate) const DATAGRAM_MAX: usize = 65_535;

@@ -9,9 +9,10 @@ use coracle_runtime::{ByteStream, OpenError};
 use futures_util::future::BoxFuture;
 
 use super::datagrams::dial_datagrams;
-use super::endpoints;
 use super::names::Name;
-use super::{End, Meant, PodPort, Protocol, ServicePort, Via, dial_pod, meaning, no_such_host, node_of, own_address};
+use super::{
+    End, Meant, PodPort, Protocol, ServicePort, Via, dial_pod, endpoints, meaning, no_such_host, node_of, own_address,
+};
 use crate::DataPlane;
 
 /// Normalizes an address. An IPv4-mapped address becomes IPv4, and the unspecified address means the pod itself.

@@ -7,7 +7,9 @@ use coracle_runtime::{ByteStream, Destination, OpenError};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 
-use super::names::{self, Name};
+use super::names::{
+    Name, {self},
+};
 use super::{End, Meant, PodPort, Protocol, ServicePort, Via, endpoints, no_such_host};
 use crate::DataPlane;
 use crate::dns::names::CLUSTER_DOMAIN;

@@ -10,8 +10,7 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::*;
 use crate::Pods;
-use crate::testing::duplex;
-use crate::testing::{plane, view_of};
+use crate::testing::{duplex, plane, view_of};
 
 /// The node `here` is of this process, `there` of another member. These pods refuse.
 #[derive(Clone, Debug, Default)]

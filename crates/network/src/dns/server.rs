@@ -13,8 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::answer::{Answered, answer, answer_at_once, invalid};
 use super::message::Transport;
-use crate::DataPlane;
-use crate::accept;
+use crate::{DataPlane, accept};
 
 /// How many questions over UDP wait for others outside at a time; more are dropped, and clients ask again.
 const QUESTIONS_MAX: usize = 1024;

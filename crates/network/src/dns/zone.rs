@@ -9,8 +9,12 @@ use coracle_store::View;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use super::names::{self, CLUSTER_DOMAIN, Subject};
-use crate::dialer::{self, Protocol, Published};
+use super::names::{
+    CLUSTER_DOMAIN, Subject, {self},
+};
+use crate::dialer::{
+    Protocol, Published, {self},
+};
 
 /// For how long an answer holds, in seconds: CoreDNS' default for Kubernetes. Negative answers hold as long.
 pub(crate) const TTL_SECONDS: u32 = 5;

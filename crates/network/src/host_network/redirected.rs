@@ -20,15 +20,17 @@ use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::privileged::{self, Order, Privileged};
+use super::privileged::{
+    Order, Privileged, {self},
+};
 use super::queue::{Syn, Verdict};
-use crate::DataPlane;
-use crate::accept;
 use crate::carry::both_ways;
-use crate::dialer::{self, DATAGRAM_MAX, Meant, Protocol};
-use crate::dns;
+use crate::dialer::{
+    DATAGRAM_MAX, Meant, Protocol, {self},
+};
 use crate::scale_to_zero::is_scaled;
 use crate::services::{Ends, Flow, Flows};
+use crate::{DataPlane, accept, dns};
 
 /// How many connections there are at a time.
 const CONNECTIONS_MAX: usize = 8192;

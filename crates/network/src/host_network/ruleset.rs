@@ -5,7 +5,9 @@
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::policy_rules::{self, PodRules};
+use super::policy_rules::{
+    PodRules, {self},
+};
 use super::queue::{QUEUED, REFUSED};
 use crate::Range;
 

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::dialer::tests::World;
-use crate::testing::{self, view_of};
+use crate::testing::{
+    view_of, {self},
+};
 
 fn node(name: &str, range: &str, boot: &str, address: &str) -> Value {
     json!({"kind": "Node", "metadata": {"name": name}, "spec": {"podCIDR": range}, "status": {

@@ -5,7 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use socket2::Socket;
 
-use super::netlink::{self, NLM_F_ACK, ask, attribute, find, nested, request};
+use super::netlink::{
+    NLM_F_ACK, ask, attribute, find, nested, request, {self},
+};
 
 // The numbers are those of Linux' `nfnetlink_conntrack.h`.
 const CONNTRACK_NEW: u16 = 0x100;

@@ -22,7 +22,9 @@ use super::pool::{Lease, Pool, Stream};
 use super::routes::{Routes, Target, app_protocol};
 use super::upload::{Rest, Upload};
 use crate::DataPlane;
-use crate::dialer::{self, Place, Protocol, ServicePort, Taken, Via};
+use crate::dialer::{
+    Place, Protocol, ServicePort, Taken, Via, {self},
+};
 use crate::traffic::Open;
 use crate::tunnel::proxy::{both_upgraded, drop_hop_by_hop, join_cookies, upgrade_of};
 use crate::unread::is_grpc;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coracle_api::annotations::scale_to_zero::Scaled;
 use coracle_api::resources::{DEPLOYMENTS, SERVICES};
-use coracle_api::scale_to_zero::Scaled;
 use coracle_api::{ObjectKey, Revision};
 use coracle_store::View;
 use serde_json::Value;

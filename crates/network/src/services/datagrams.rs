@@ -16,7 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Behind, door};
 use crate::DataPlane;
-use crate::dialer::{self, DATAGRAM_MAX, Endpoint, Meant, Protocol, read_datagram, write_datagram};
+use crate::dialer::{
+    DATAGRAM_MAX, Endpoint, Meant, Protocol, read_datagram, write_datagram, {self},
+};
 
 /// How many flows one port has at a time; datagrams of clients beyond are lost, as on a full network.
 const FLOWS_MAX: usize = 4096;

@@ -15,9 +15,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::DataPlane;
-use crate::accept;
-use crate::dialer;
+use crate::{DataPlane, accept, dialer};
 
 /// How many load balancers ask at a time.
 const CONNECTIONS_MAX: usize = 64;

@@ -25,7 +25,9 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use super::StreamPermit;
 use crate::DataPlane;
 use crate::carry::one_way;
-use crate::dialer::{self, PodPort, Protocol, ServicePort};
+use crate::dialer::{
+    PodPort, Protocol, ServicePort, {self},
+};
 
 /// How many parts a path has before the proxied part: `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy`.
 const OWN_PARTS: usize = 7;

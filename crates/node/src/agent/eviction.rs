@@ -11,15 +11,16 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_api::{Uid, pod};
+use coracle_api::Uid;
+use coracle_api::workload::pod;
 use coracle_base::Instant;
 use coracle_runtime::{ClaimsUse, RuntimeCommand, StorageUse, Usage};
 
 use self::files::PodFiles;
 use super::pods::Pods;
 use crate::context::Context;
-use crate::image_gc::ImageCollector;
-use crate::pod_spec::PodView;
+use crate::eviction::image_gc::ImageCollector;
+use crate::spec::pod_spec::PodView;
 use crate::volume::claim;
 use crate::{Signal, Supplies, node_status, reasons};
 

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES};
-use coracle_api::taint::{Taint, UNREACHABLE, tolerations_of};
+use coracle_api::workload::taint::{Taint, UNREACHABLE, tolerations_of};
 use coracle_api::{Object, ObjectKey, Response, Uid};
 use coracle_base::{DelayQueue, Instant, Now};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeCommand, RuntimeEvent};
 
 use crate::context::Context;
 use crate::objects::Objects;
-use crate::pod_spec::PodView;
 use crate::pod_worker::PodWorker;
+use crate::spec::pod_spec::PodView;
 use crate::{Checkpoint, PodCheckpoint, RequestId, admission, reasons};
 
 /// How long checkpointed pods wait for the API server, which may want other pods by now. Then they run without it.

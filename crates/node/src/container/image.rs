@@ -11,10 +11,9 @@ use coracle_runtime::{ImageError, ImageInfo, PullId, PullPolicy, RuntimeKind, ca
 
 use super::{Container, Step};
 use crate::context::Context;
-use crate::pod_spec::PodView;
-use crate::pod_spec::non_empty;
 use crate::reasons;
 use crate::restart::go_duration;
+use crate::spec::pod_spec::{PodView, non_empty};
 
 /// How long a failure to pull shows as `ErrImagePull` before it shows as `ImagePullBackOff`.
 pub(super) const ERR_IMAGE_PULL_SHOWN: Duration = Duration::from_secs(1);

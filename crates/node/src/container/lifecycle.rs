@@ -1,6 +1,8 @@
 //! A running container: hooks, probes, and how it is stopped.
 
-use coracle_api::typed::{self, LifecycleHandler, seconds};
+use coracle_api::typed::{
+    LifecycleHandler, seconds, {self},
+};
 use coracle_runtime::{ProbeAction, RuntimeCommand};
 
 use super::{
@@ -8,8 +10,8 @@ use super::{
     READY_AFTER, Spec, Step, Stop, StopReason, StopStep, Verdict, reasons,
 };
 
-use crate::pod_spec::Role;
 use crate::probe;
+use crate::spec::pod_spec::Role;
 
 /// The least time that a container has to exit after its `preStop` hook.
 const LEAST_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);

@@ -3,13 +3,15 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use coracle_api::typed::{self, ResourceRequirements};
+use coracle_api::typed::{
+    ResourceRequirements, {self},
+};
 use coracle_base::Instant;
 use coracle_runtime::{ContainerId, RuntimeCommand};
 use serde_json::Value;
 
 use super::{Container, Context, EventType, PodView, Step, StopReason, reasons};
-use crate::size::Size;
+use crate::spec::size::Size;
 
 /// The wait after the runtime refused a size. A program may give memory back meanwhile.
 const RETRY: Duration = Duration::from_secs(10);

@@ -8,9 +8,9 @@ use coracle_runtime::{ExistingContainer, RuntimeKind};
 
 use super::{Container, ContainerCheckpoint, PodView, Step, lost, reasons};
 use crate::context::Context;
-use crate::pod_spec::non_empty;
 use crate::restart::{CrashLoop, RestartPolicy};
-use crate::size::Size;
+use crate::spec::pod_spec::non_empty;
+use crate::spec::size::Size;
 use crate::{NodeConfig, Termination};
 
 /// The message for a container that the agent did not find again.

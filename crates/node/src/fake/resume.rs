@@ -10,7 +10,7 @@ use coracle_runtime::{ContainerId, RuntimeEvent};
 use super::{Container, FakeRuntime, Script, annotations};
 use crate::NodeConfig;
 use crate::container::from_status;
-use crate::pod_spec::PodView;
+use crate::spec::pod_spec::PodView;
 
 impl FakeRuntime {
     /// Takes over the containers that a pod's status shows as running, and returns their remaining events, each with a delay.

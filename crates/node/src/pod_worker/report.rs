@@ -12,7 +12,7 @@ use super::{Context, PodWorker, Step};
 use crate::RequestId;
 use crate::container::Container;
 use crate::context::Purpose;
-use crate::pod_spec::digest;
+use crate::spec::pod_spec::digest;
 use crate::status::{Condition, RESIZE_CONDITIONS, StatusParts};
 
 /// The waits between tries to reach the API server.

@@ -9,12 +9,13 @@ use coracle_base::{Backoff, Instant};
 use coracle_runtime::{HostPort, Namespaces, RuntimeCommand, RuntimeKind, Sandbox as SandboxSpec, VolumeSource};
 
 use super::{Container, Context, EventType, PodWorker, Step, reasons};
-use crate::budget::Budget;
 use crate::container::runtime_of_container;
-use crate::downward::Downward;
-use crate::pod_spec::PodView;
+use crate::spec::budget::Budget;
+use crate::spec::downward::Downward;
+use crate::spec::pod_spec::PodView;
+use crate::spec::resolver;
 use crate::volume::contents;
-use crate::{NodeConfig, Output, RuntimeFeature, RuntimeInfo, resolver};
+use crate::{NodeConfig, Output, RuntimeFeature, RuntimeInfo};
 
 /// How long to wait before a sandbox, a volume or an address is tried again.
 const RETRY: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::RequestId;
 use crate::context::{Context, Purpose};
-use crate::pod_spec::PodView;
+use crate::spec::pod_spec::PodView;
 
 /// The default lifetime of a token, in seconds.
 const SECONDS_DEFAULT: i64 = 3600;

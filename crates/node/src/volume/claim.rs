@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::NodeConfig;
 use crate::objects::Objects;
-use crate::pod_spec::{PodView, non_empty};
+use crate::spec::pod_spec::{PodView, non_empty};
 
 /// The reason of a volume whose folder the node is about to make. It is worth no Event.
 pub(crate) const FOLDER_PENDING: &str = "the node has not made the folder yet";

@@ -4,15 +4,18 @@ use std::sync::{LazyLock, Mutex, MutexGuard};
 
 use sysinfo::{MemoryRefreshKind, Product, System};
 #[cfg(windows)]
-use windows_sys::Win32::{
-    Foundation::FILETIME,
-    System::{ProcessStatus, Threading},
-};
+use windows_sys::Win32::Foundation::FILETIME;
+#[cfg(windows)]
+use windows_sys::Win32::System::ProcessStatus;
+#[cfg(windows)]
+use windows_sys::Win32::System::Threading;
 
 use super::Names;
 use crate::Amount;
 #[cfg(windows)]
-use crate::win32::{checked, nanos};
+use crate::win32::checked;
+#[cfg(windows)]
+use crate::win32::nanos;
 
 fn system() -> Option<MutexGuard<'static, System>> {
     static SYSTEM: LazyLock<Option<Mutex<System>>> = LazyLock::new(|| System::new().ok().map(Mutex::new));

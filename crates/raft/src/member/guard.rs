@@ -2,7 +2,9 @@
 //! state, and a refused message counts as lost.
 
 use raft::GetEntriesContext;
-use raft::eraftpb::{self, MessageType};
+use raft::eraftpb::{
+    MessageType, {self},
+};
 
 use super::{EntryKind, LogEntry, Member, MemberId, Message};
 use crate::membership::Step;

@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 
 use raft::StateRole;
-use raft::eraftpb::{self, Entry, Snapshot};
+use raft::eraftpb::{
+    Entry, Snapshot, {self},
+};
 
 use super::{Member, MemberId, Output};
 use crate::membership::Step;

@@ -8,7 +8,7 @@ use bollard::Docker;
 use bollard::models::ImageInspect;
 use bollard::query_parameters::RemoveImageOptions;
 use bytes::Bytes;
-use coracle_api::images::ImageVersion;
+use coracle_api::cluster::images::ImageVersion;
 use coracle_base::Timestamp;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
@@ -16,7 +16,9 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::load::{LOAD_WAIT, tag, unpack};
-use super::origin::{self, Origin};
+use super::origin::{
+    Origin, {self},
+};
 use super::{look, tagged};
 use crate::engine::{is_missing, sentence};
 

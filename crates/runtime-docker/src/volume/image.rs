@@ -1,6 +1,8 @@
 //! Image volumes. Docker Engine mounts images only from version 28 on, so the pod gets a copy of the image's files.
 
-use std::io::{self, Seek as _};
+use std::io::{
+    Seek as _, {self},
+};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 

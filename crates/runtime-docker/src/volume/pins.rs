@@ -5,10 +5,9 @@
 //! mount of its own, and the pin is taken away. This takes root, and the Engine on the same machine.
 
 use std::cell::Cell;
-use std::fs;
-use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use cap_std::ambient_authority;
 use cap_std::fs::{Dir, OpenOptions, OpenOptionsExt as _, Permissions, PermissionsExt as _};

@@ -159,7 +159,7 @@ impl Exports {
     fn find(&self, name: &str) -> Result<&Export, CallError> {
         let is_meant = |export: &&Export| {
             let full = export.full_name();
-            export.name == name || full.split('@').next() == Some(name) || crate::offers::satisfies(&full, name)
+            export.name == name || full.split('@').next() == Some(name) || crate::wasi::offers::satisfies(&full, name)
         };
         let listed = |exports: &[&Export]| {
             let names = exports.iter().take(LISTED_MAX).map(|export| export.full_name());

@@ -9,7 +9,7 @@ use wasmtime::component::{Instance, ResourceTable};
 use wasmtime::{AsContext, AsContextMut, Store, StoreContext, StoreContextMut};
 use wasmtime_wasi::WasiView as _;
 
-use crate::guest::Guest;
+use crate::container::guest::Guest;
 
 /// The store of the instance that one call gets. Pass `&mut store` to the functions of `bindgen!`.
 ///

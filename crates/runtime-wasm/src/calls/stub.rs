@@ -13,8 +13,8 @@ use super::error::CallError;
 use super::exports::Signature;
 use super::job::{CallStore, Job, Output};
 use super::value::{Invocation, Value};
-use crate::guest::Guest;
-use crate::panics;
+use crate::container::guest::Guest;
+use crate::wasi::panics;
 
 /// The most containers whose stub a process remembers. Beyond, it forgets all.
 const STUBS_MAX: usize = 256;

@@ -1,7 +1,9 @@
 //! Makes machine code, keeps it in files and loads it. All code that the runtime runs without a check passes through this module.
 
 use std::fs;
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::io::{
+    BufRead as _, BufReader, Read, {self},
+};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -11,10 +13,10 @@ use wasmtime::component::Component;
 use wasmtime::{Engine, Module, Precompiled};
 
 use super::cache::CodeCache;
-use crate::binary::is_component;
-use crate::engine::Flavor;
-use crate::priority;
-use crate::program::Compiled;
+use crate::compiler::binary::is_component;
+use crate::compiler::engine::Flavor;
+use crate::compiler::program::Compiled;
+use crate::cpu::priority;
 
 /// The bytes of an image that justify another thread.
 const BYTES_A_THREAD: usize = 32 << 10;

@@ -2,8 +2,8 @@ use std::cell::Cell;
 use std::sync::mpsc;
 
 use super::*;
-use crate::application::{Application, ApplicationSource};
-use crate::slices::Slicing;
+use crate::cpu::slices::Slicing;
+use crate::http::application::{Application, ApplicationSource};
 
 fn compiler(dir: &tempfile::TempDir) -> Arc<Compiler> {
     let images = Arc::new(ImageStore::open(None, None).unwrap());

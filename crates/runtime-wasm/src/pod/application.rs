@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{
+    Read as _, {self},
+};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -11,19 +13,19 @@ use coracle_images::{Image, content_name};
 use coracle_runtime::{ContainerSpec, RuntimeEvent, Sandbox};
 
 use super::{PodWorker, blocking, chosen_program};
-use crate::account::Account;
-use crate::application::{Application, ApplicationSource, Component};
+use crate::compiler::program::Program;
+use crate::container::guest::environment::{Environment, Stdio};
+use crate::container::platform::{ContainerHandle, Platform};
 use crate::container::{Assembly, Container};
-use crate::guest::environment::{Environment, Stdio};
+use crate::cpu::account::Account;
+use crate::cpu::slices::Metering;
+use crate::http::application::{Application, ApplicationSource, Component};
+use crate::http::membership::{Membership, Routing};
 use crate::invocation::environment;
-use crate::membership::{Membership, Routing};
-use crate::platform::{ContainerHandle, Platform};
-use crate::program::Program;
 use crate::shared::Shared;
-use crate::slices::Metering;
-use crate::stdio::Outputs;
-use crate::surroundings::Surroundings;
 use crate::volume::{Access, Mounts, PodDir, Preopen, Prepared, one_component};
+use crate::wasi::environment::Surroundings;
+use crate::wasi::stdio::Outputs;
 
 /// The most components of an application. The image store remembers as many programs of one image.
 const COMPONENTS_MAX: usize = 64;

@@ -1,7 +1,9 @@
 //! Exercises the standard library on WASI 0.1 and prints the results. The first folder is given, the second its own.
 
 use std::collections::HashMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{
+    File, OpenOptions, {self},
+};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::time::{Duration, Instant, SystemTime};
 

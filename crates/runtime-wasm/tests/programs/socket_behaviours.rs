@@ -1,6 +1,8 @@
 //! Prints how sockets behave on the loopback, one line for each behaviour. No line depends on a port number or on timing.
 
-use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::io::{
+    ErrorKind, Read as _, Write as _, {self},
+};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 const ANY: &str = "127.0.0.1:0";

@@ -76,6 +76,6 @@ fn replicas_of(set: &Object) -> u64 {
 
 /// Whether it is a pod that runs or will.
 pub(super) fn is_active(pod: &Object) -> bool {
-    let ended = coracle_api::pod::is_terminal(pod.attribute("status.phase"));
+    let ended = coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"));
     pod.key().resource == PODS && pod.metadata().deletion_timestamp.is_none() && !ended
 }

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
-use coracle_base::wire::{self, Damage, append, take};
+use coracle_base::wire::{
+    Damage, append, take, {self},
+};
 use sha2::{Digest, Sha256};
 
 use super::error;

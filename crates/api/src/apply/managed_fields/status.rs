@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{Changes, Entry, Managed, UPDATE_ENTRIES_MAX, UpdateOptions, compare_owned};
-use crate::fields::{items, parse};
+use crate::codec::fields::{items, parse};
 use crate::schema::{Schema, TypeId};
 use crate::{Fields, Outline, canonical_json};
 

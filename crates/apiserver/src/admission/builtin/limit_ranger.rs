@@ -2,8 +2,8 @@
 //!
 //! Source of the messages: Kubernetes' admission plugin `LimitRanger`.
 
+use coracle_api::cluster::quota::pod_total;
 use coracle_api::json::{entries, items, text};
-use coracle_api::quota::pod_total;
 use coracle_api::resources::LIMIT_RANGES;
 use coracle_api::typed::PersistentVolumeClaim;
 use coracle_api::{Cause, Quantity, Status};

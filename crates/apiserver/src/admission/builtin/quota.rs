@@ -3,8 +3,8 @@
 //! A write charges `status.used` of each quota in its own transaction, and the store checks the limit in log order. So concurrent
 //! writes never exceed a quota, and they do not conflict while it has room. The quota controller gives amounts back.
 
+use coracle_api::cluster::quota::{Quota, Usage};
 use coracle_api::json::{entries, items, text};
-use coracle_api::quota::{Quota, Usage};
 use coracle_api::resources::RESOURCE_QUOTAS;
 use coracle_api::{Quantity, Status};
 use coracle_store::DeferredOp;

@@ -1,6 +1,6 @@
 //! MutatingAdmissionPolicies. Each mutation sees the object as the mutation before it left it, with defaults applied.
 
-use coracle_api::decode::{Strictness, decode_value};
+use coracle_api::codec::decode::{Strictness, decode_value};
 use coracle_api::json::text;
 use coracle_api::resources::{MUTATING_ADMISSION_POLICIES, MUTATING_ADMISSION_POLICY_BINDINGS};
 use coracle_api::{DEPTH_MAX, Reason, Status, apply, canonical_json, is_deeper_than, patch};

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::Misconfigured;
 use crate::context::Context;
-use crate::custom::Custom;
+use crate::extension::custom::Custom;
 
 /// The stored parameters for a request in `namespace`. A policy or a binding without parameters gets one `None`.
 pub(super) fn collect(

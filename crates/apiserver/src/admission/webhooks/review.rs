@@ -9,7 +9,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::admission::attributes::Versioned;
-use crate::webhook::Reply;
+use crate::extension::webhook::Reply;
 
 const V1: &str = "admission.k8s.io/v1";
 const KIND: &str = "AdmissionReview";

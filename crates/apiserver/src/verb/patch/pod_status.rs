@@ -3,7 +3,7 @@
 //! It decodes the status, and copies the text of spec and metadata. It never answers: refusals and warnings come from the general path.
 
 use coracle_api::apply::{UpdateOptions, track_status};
-use coracle_api::decode::decode_owned;
+use coracle_api::codec::decode::decode_owned;
 use coracle_api::{Object, patch as patches};
 use coracle_kinds::builtin::status_check_reads_spec;
 use coracle_kinds::validation::meta::is_valid_manager;

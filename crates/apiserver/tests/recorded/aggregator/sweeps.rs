@@ -1,7 +1,7 @@
 //! Owners and namespaces across two servers. The aggregated one is a second server with a custom resource.
 
 use coracle_api::Method::{Delete, Get, Post};
-use coracle_apiserver::aggregator::Sweep;
+use coracle_apiserver::extension::aggregator::Sweep;
 use serde_json::{Value, json};
 
 use super::{FISH, check, deploy, register, sea};

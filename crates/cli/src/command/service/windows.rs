@@ -3,7 +3,9 @@
 //! A service of the system would need the user's password, or would run guests and the user's files with the system's rights.
 //! Source: <https://learn.microsoft.com/en-us/windows/win32/setupapi/run-and-runonce-registry-keys>.
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;

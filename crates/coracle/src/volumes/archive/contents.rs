@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Cursor, Read, Seek as _, SeekFrom};
+use std::io::{
+    Cursor, Read, Seek as _, SeekFrom, {self},
+};
 use std::ops::Range;
 
 use ring::digest::{Context, SHA256};

@@ -3,7 +3,9 @@
 //! The tar library reads long names and the ranges of a sparse file into memory, whatever their size. So its input ends early here.
 
 use std::cell::Cell;
-use std::io::{self, Read};
+use std::io::{
+    Read, {self},
+};
 use std::path::Path;
 use std::rc::Rc;
 

@@ -35,7 +35,8 @@ async fn a_slow_script_mutates_the_pods_that_a_controller_creates() {
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_component_is_called_through_its_service_and_missed_by_name_before_it_runs() {
-    use crate::support::{component::component, waiting::at_last};
+    use crate::support::component::component;
+    use crate::support::waiting::at_last;
 
     let cluster = virtual_cluster().nodes(1).image("example.com/hook:1", component("webhook")).start().await.unwrap();
     let create = async |name: &str| {
@@ -61,7 +62,8 @@ async fn a_component_is_called_through_its_service_and_missed_by_name_before_it_
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_webhook_scales_to_zero_one_idle_time_after_its_last_call() {
-    use crate::support::{component::component, waiting::at_last};
+    use crate::support::component::component;
+    use crate::support::waiting::at_last;
 
     let cluster = virtual_cluster().nodes(1).image("example.com/hook:1", component("webhook")).start().await.unwrap();
     let mut hook: Value = serde_json::from_str(&deployment("hook", 1)).unwrap();

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use coracle_api::LabelSelector;
-use coracle_api::indexes::Indexes;
 use coracle_api::json::{items, items_mut, number, object_mut, set, text};
+use coracle_api::workload::indexes::Indexes;
 use serde_json::Value;
 
 use super::{LABELS, holds};

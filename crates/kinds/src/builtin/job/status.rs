@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api::indexes::Indexes;
 use coracle_api::json::{items, number, text};
+use coracle_api::workload::indexes::Indexes;
 use serde_json::Value;
 
 use super::{holds, time};

@@ -3,7 +3,7 @@
 //! Source: <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/>.
 
 use coracle_api::json::{entries, items, items_mut, restore};
-use coracle_api::pod::{CONTAINER_LISTS, RESIZABLE, quantity};
+use coracle_api::workload::pod::{CONTAINER_LISTS, RESIZABLE, quantity};
 use serde_json::Value;
 
 use super::update;

@@ -1,7 +1,7 @@
 //! The mutable and immutable fields of a pod.
 
 use coracle_api::json::{items, items_mut, restore, set, text};
-use coracle_api::pod;
+use coracle_api::workload::pod;
 use serde_json::Value;
 
 use crate::strategy::restore_metadata;

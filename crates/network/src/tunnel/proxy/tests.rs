@@ -14,8 +14,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 use crate::Pods;
-use crate::testing::duplex;
-use crate::testing::{plane, provider, view_of};
+use crate::testing::{duplex, plane, provider, view_of};
 
 const PATH: &str = "/api/v1/namespaces/shop/services/web:http/proxy/a%20b/c";
 const POD: &str = "/api/v1/namespaces/shop/pods/web/proxy";

@@ -9,7 +9,7 @@ use coracle_api::Uid;
 use coracle_runtime::{ClaimsUse, Footprint, StorageUse};
 
 use crate::Signal;
-use crate::pod_spec::PodView;
+use crate::spec::pod_spec::PodView;
 
 /// The disk usage below which a pod's eviction frees nothing of note.
 const DISK_BYTES_MIN: u64 = 1 << 20;

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use coracle_api::events::EventType;
 use coracle_api::resources::{CONFIG_MAPS, NODES, PODS, SECRETS};
-use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Request, Revision, WatchEvent};
-use coracle_api::{resources, storage};
+use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Request, Revision, WatchEvent, resources, storage};
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_runtime::{
     ContainerId, ContainerSpec, Footprint, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, StorageUse,

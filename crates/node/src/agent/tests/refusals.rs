@@ -182,7 +182,7 @@ fn a_pods_hostname_is_what_its_spec_says() {
     let pod_of = |spec: serde_json::Value| {
         let mut pod = pod("a-name");
         pod["spec"].as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
-        crate::pod_spec::PodView::of_value(pod).unwrap()
+        crate::spec::pod_spec::PodView::of_value(pod).unwrap()
     };
     let hostname = |spec: serde_json::Value| pod_of(spec).hostname("cluster.local");
     assert_eq!(hostname(json!({})), Ok("a-name".into()));

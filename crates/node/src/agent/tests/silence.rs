@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use coracle_api::taint::UNREACHABLE;
+use coracle_api::workload::taint::UNREACHABLE;
 use serde_json::{Value, json};
 
 use super::harness::{Harness, pod, secs};

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api::json::{items, text};
-use coracle_api::pod::SAFE_SYSCTLS;
+use coracle_api::workload::pod::SAFE_SYSCTLS;
 use serde_json::Value;
 
 use super::policy::{Level, LevelVersion, Version};

@@ -5,7 +5,7 @@ use std::fmt;
 use coracle_api::Cause;
 use coracle_kinds::validation::field::{Causes, FieldPath};
 
-pub(super) use coracle_api::settings::PodSecurityLevel as Level;
+pub(super) use coracle_api::cluster::settings::PodSecurityLevel as Level;
 
 /// The rules as a version of Kubernetes has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

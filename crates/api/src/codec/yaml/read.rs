@@ -1,0 +1,260 @@
+//! From the parser's events to a value, within bounds.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Map, Value};
+use serde_saphyr::granit_parser::{
+    ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, StrInput, {self},
+};
+
+use super::{Document, Position, Source, YamlError, is_blank, scalar};
+
+/// The levels of a document: those of a stored object, and of a `List` around it.
+const DEPTH_MAX: usize = 100;
+/// The bytes of all scalars of a text. An alias counts as a copy.
+const SCALAR_BYTES_MAX: usize = 16 << 20;
+/// The repeated keys that a document reports.
+const DUPLICATES_MAX: usize = 8;
+/// Each repair reads its document again. All repairs together may read the text this many times, or this many bytes.
+const REPAIR_READS_MAX: usize = 16;
+const REPAIR_BYTES_MIN: usize = 1 << 20;
+
+/// What a repeated key is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Duplicates {
+    Refuse,
+    Note,
+}
+
+/// What a text has used of its bounds.
+#[derive(Clone, Copy)]
+pub(super) struct Budget {
+    nodes_max: usize,
+    nodes: usize,
+    bytes: usize,
+    repair_bytes_left: usize,
+}
+
+impl Budget {
+    pub(super) fn new(nodes_max: usize, length: usize) -> Self {
+        let repair_bytes_left = length.saturating_mul(REPAIR_READS_MAX).max(REPAIR_BYTES_MIN);
+        Self { nodes_max, nodes: 0, bytes: 0, repair_bytes_left }
+    }
+
+    fn spend(&mut self, nodes: usize, bytes: usize, at: Position) -> Result<(), YamlError> {
+        (self.nodes, self.bytes) = (self.nodes + nodes, self.bytes + bytes);
+        let excess = if self.nodes > self.nodes_max {
+            format!("{} keys and values", self.nodes_max)
+        } else if self.bytes > SCALAR_BYTES_MAX {
+            format!("{SCALAR_BYTES_MAX} bytes of keys and values")
+        } else {
+            return Ok(());
+        };
+        Err(YamlError::new(at, format!("the text has more than {excess}; each alias counts as a copy")))
+    }
+}
+
+/// Reads one JSON object.
+pub(super) fn json(text: &str, origin: Position, budget: &mut Budget) -> Result<Document, YamlError> {
+    let start = origin.after(&text[..text.len() - text.trim_start_matches(is_blank).len()]);
+    // A small text can become a large value, so the count comes first.
+    let (mut nodes, mut is_quoted, mut is_escaped) = (1, false, false);
+    for byte in text.bytes() {
+        nodes += usize::from(!is_quoted && matches!(byte, b'{' | b'[' | b',' | b':'));
+        is_quoted ^= byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+    }
+    budget.spend(nodes, 0, start)?;
+    let value = serde_json::from_str(text).map_err(|error| {
+        let at = origin.plus(Position { line: error.line() as u64, column: error.column().max(1) as u64 });
+        YamlError::new(at, error.to_string().split(" at line ").next().unwrap_or_default())
+    })?;
+    Ok(Document { value, duplicates: Vec::new(), source: Source { start, origin, text: text.into() } })
+}
+
+/// Reads one YAML document. Its value is null if it is empty.
+pub(super) fn yaml(
+    text: &str,
+    origin: Position,
+    policy: Duplicates,
+    budget: &mut Budget,
+) -> Result<Document, YamlError> {
+    let mut text = Cow::Borrowed(text);
+    loop {
+        let (anchors, duplicates) = Default::default();
+        let mut reader = Reader { parser: parser(&text), origin, policy, budget: *budget, anchors, duplicates };
+        let outcome = reader.document();
+        let Reader { budget: spent, duplicates, .. } = { reader };
+        let error = match outcome {
+            Ok((value, start)) => {
+                *budget = spent;
+                return Ok(Document { value, duplicates, source: Source { start, origin, text: (*text).into() } });
+            }
+            Err(Fault::Content(error)) => return Err(error),
+            Err(Fault::Syntax(error)) => error,
+        };
+        let Some((left, repaired)) = budget.repair_bytes_left.checked_sub(text.len()).zip(repair(&text, &error)) else {
+            return Err(YamlError::new(position(origin, error.marker()), error.info()));
+        };
+        (budget.repair_bytes_left, text) = (left, Cow::Owned(repaired));
+    }
+}
+
+/// Rewrites a form that YAML 1.2 forbids and kubectl takes: `[cat, -]`, `"a"# comment` and `"it\'s"`.
+fn repair(text: &str, error: &ScanError) -> Option<String> {
+    let (before, rest) = text.split_at(text.char_indices().nth(error.marker().index())?.0);
+    match error.kind() {
+        ErrorKind::PlainScalarStartsWithDashFlowIndicator => Some(format!("{before}'-'{}", rest.strip_prefix('-')?)),
+        ErrorKind::CommentNotSeparated if rest.starts_with('#') => Some(format!("{before} {rest}")),
+        ErrorKind::UnknownQuotedScalarEscape => {
+            let mut letters = rest.char_indices().skip(1);
+            loop {
+                match letters.next()? {
+                    (_, '"') => return None,
+                    (at, '\\') if letters.next()?.1 == '\'' => {
+                        return Some([before, &rest[..at], &rest[at + 1..]].concat());
+                    }
+                    _ => {}
+                }
+            }
+        }
+        _ => None,
+    }
+}
+
+pub(super) fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
+    Parser::new_from_str_with_options(text, granit_parser::options! { emit_comments: false })
+}
+
+pub(super) fn position(origin: Position, marker: &Marker) -> Position {
+    origin.plus(Position { line: marker.line() as u64, column: marker.col() as u64 + 1 })
+}
+
+enum Fault {
+    Syntax(ScanError),
+    Content(YamlError),
+}
+
+impl From<YamlError> for Fault {
+    fn from(error: YamlError) -> Self {
+        Self::Content(error)
+    }
+}
+
+fn fault<T>(at: Position, message: impl Into<String>) -> Result<T, Fault> {
+    Err(YamlError::new(at, message).into())
+}
+
+/// An anchor's value, with the cost of one copy.
+struct Anchored {
+    value: Value,
+    nodes: usize,
+    bytes: usize,
+}
+
+struct Reader<'a> {
+    parser: Parser<'a, StrInput<'a>>,
+    origin: Position,
+    policy: Duplicates,
+    budget: Budget,
+    anchors: BTreeMap<usize, Anchored>,
+    duplicates: Vec<(String, Position)>,
+}
+
+type Placed<'a> = (Event<'a>, Position);
+
+impl<'a> Reader<'a> {
+    fn event(&mut self) -> Result<Placed<'a>, Fault> {
+        let next = self.parser.next_event().transpose().map_err(Fault::Syntax)?;
+        Ok(next.map_or((Event::StreamEnd, self.origin), |(event, span)| (event, position(self.origin, &span.start))))
+    }
+
+    fn document(&mut self) -> Result<(Value, Position), Fault> {
+        let mut found = (Value::Null, self.origin);
+        loop {
+            match self.event()? {
+                (Event::StreamEnd, _) => return Ok(found),
+                (event, _) if !event.is_node() => {}
+                (event, at) if found.0.is_null() => found = (self.node((event, at), 1)?, at),
+                // kubectl drops such a document silently.
+                (_, at) => return fault(at, "a document behind `...` needs a line `---`"),
+            }
+        }
+    }
+
+    fn node(&mut self, (event, at): Placed<'a>, depth: usize) -> Result<Value, Fault> {
+        let too_deep = || fault(at, format!("the document has more than {DEPTH_MAX} levels"));
+        let (before, anchor) = (self.budget, event.anchor_id());
+        self.budget.spend(1, event.scalar().map_or(0, |(text, _)| text.len()), at)?;
+        let value = match event {
+            Event::Scalar(text, style, _, tag) => {
+                scalar::value(text, style, tag.as_deref()).map_err(|why| YamlError::new(at, why))?
+            }
+            Event::Alias(id) => {
+                let Some(anchored) = self.anchors.get(&id) else { return fault(at, "an anchor contains itself") };
+                self.budget.spend(anchored.nodes, anchored.bytes, at)?;
+                if crate::is_deeper_than(&anchored.value, DEPTH_MAX + 1 - depth) {
+                    return too_deep();
+                }
+                anchored.value.clone()
+            }
+            _ if depth > DEPTH_MAX => return too_deep(),
+            Event::SequenceStart(..) => {
+                let mut items = Vec::new();
+                loop {
+                    match self.event()? {
+                        (Event::SequenceEnd, _) => break Value::Array(items),
+                        item => items.push(self.node(item, depth + 1)?),
+                    }
+                }
+            }
+            Event::MappingStart(..) => Value::Object(self.mapping(depth)?),
+            _ => return fault(at, "a value is missing"),
+        };
+        if let Some(id) = anchor {
+            let (nodes, bytes) = (self.budget.nodes - before.nodes, self.budget.bytes - before.bytes);
+            self.budget.spend(nodes, bytes, at)?;
+            self.anchors.insert(id, Anchored { value: value.clone(), nodes, bytes });
+        }
+        Ok(value)
+    }
+
+    fn mapping(&mut self, depth: usize) -> Result<Map<String, Value>, Fault> {
+        let (mut map, mut merged) = (Map::new(), BTreeSet::new());
+        loop {
+            let (event, at) = self.event()?;
+            if matches!(event, Event::MappingEnd) {
+                return Ok(map);
+            }
+            let is_merge = event.scalar() == Some(("<<", ScalarStyle::Plain));
+            let key = match self.node((event, at), depth + 1)? {
+                Value::String(text) => text,
+                key @ (Value::Bool(_) | Value::Number(_)) => key.to_string(),
+                _ => return fault(at, "a key must be a text, a number or a boolean"),
+            };
+            let next = self.event()?;
+            let value = self.node(next, depth + 1)?;
+            if is_merge {
+                // As in kubectl, `<<` replaces the keys above it, and the first of several sources wins.
+                for source in if let Value::Array(sources) = value { sources } else { vec![value] }.into_iter().rev() {
+                    let Value::Object(source) = source else {
+                        return fault(at, "`<<` takes a mapping or a list of them");
+                    };
+                    merged.extend(source.keys().cloned());
+                    map.extend(source);
+                }
+                continue;
+            }
+            if !merged.remove(&key) && map.contains_key(&key) {
+                if self.policy == Duplicates::Refuse {
+                    return fault(at, format!("duplicate mapping key: {key}"));
+                }
+                if self.duplicates.len() < DUPLICATES_MAX {
+                    self.duplicates.push((key.clone(), at));
+                }
+            }
+            map.insert(key, value);
+        }
+    }
+}

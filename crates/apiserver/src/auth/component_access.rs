@@ -1,0 +1,77 @@
+//! The RBAC rules of components: which interfaces of the host a pod may import, who may call its exports, and who may use its keys.
+
+use coracle_api::resources::KEY_VALUES;
+use coracle_api::{ObjectKey, Request, Status, Uid};
+use coracle_kinds::authorize::{Attributes, ResourceAttributes, effective_user};
+use coracle_store::View;
+
+use crate::ServerOptions;
+use crate::auth::service_account::user_named;
+
+/// Checks that a pod's ServiceAccount has the verb `use` on each interface, as a name of `interfaces.coracle.dev` without a version.
+///
+/// # Errors
+///
+/// A sentence with the rule that is missing.
+pub fn check_imports(options: &ServerOptions, view: &View, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
+    let pod = view.by_uid(pod).ok_or("the pod is gone")?;
+    let namespace = &*pod.key().namespace;
+    let account = Some(pod.attribute("spec.serviceAccountName")).filter(|name| !name.is_empty()).unwrap_or("default");
+    let (access, user) = (options.access(view), user_named(namespace, account));
+    let asked = ResourceAttributes {
+        verb: "use",
+        group: "coracle.dev",
+        resource: "interfaces",
+        namespace,
+        ..ResourceAttributes::default()
+    };
+    let names = interfaces.iter().filter_map(|interface| interface.split('@').next());
+    let is_refused =
+        |name: &&str| !access.decide(&user, &Attributes::Resource(ResourceAttributes { name, ..asked })).allowed;
+    let refused: Vec<&str> = names.filter(is_refused).collect();
+    if refused.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "ServiceAccount {account:?} may not import {}; bind it in namespace {namespace:?} to a Role with the rule \
+         {{apiGroups: [coracle.dev], resources: [interfaces], verbs: [use], resourceNames: {refused:?}}}",
+        refused.join(", ")
+    ))
+}
+
+/// Checks that a request's user has the verb `create` on the subresource `call` of an object.
+///
+/// # Errors
+///
+/// A 403 that names the forbidden action.
+pub fn check_call(options: &ServerOptions, view: &View, request: &Request, target: &ObjectKey) -> Result<(), Status> {
+    let access = options.access(view);
+    let asked = ResourceAttributes {
+        verb: "create",
+        group: &target.resource.group,
+        resource: &target.resource.resource,
+        subresource: "call",
+        namespace: &target.namespace,
+        name: &target.name,
+        node_name: "",
+    };
+    access.check(&effective_user(access, request)?, &Attributes::Resource(asked))
+}
+
+/// Checks that a request's user has a verb on `keyvalues.coracle.dev`. The name is a ServiceAccount's, or empty for all of a namespace.
+///
+/// # Errors
+///
+/// A 403 that names the forbidden action.
+pub fn check_key_values(
+    options: &ServerOptions,
+    view: &View,
+    request: &Request,
+    verb: &str,
+    (namespace, name): (&str, &str),
+) -> Result<(), Status> {
+    let (access, of) = (options.access(view), KEY_VALUES);
+    let (group, resource) = (&*of.group, &*of.resource);
+    let asked = ResourceAttributes { verb, group, resource, namespace, name, ..ResourceAttributes::default() };
+    access.check(&effective_user(access, request)?, &Attributes::Resource(asked))
+}

@@ -1,0 +1,229 @@
+//! Conversion of custom objects between versions: by strategy `None`, which only prunes, or by a webhook.
+//!
+//! The server rewrites no object when a definition changes. It prunes and defaults an older object each time a request reads it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::Fields::{All, Only};
+use coracle_api::json::{items, restore, text};
+use coracle_api::{Attributes, Cause, Object, Revision, Status};
+use coracle_kinds::client_config::ClientConfig;
+use coracle_kinds::custom::{STAMP, STORED_VERSION};
+use coracle_kinds::validation::field::{Causes, FieldPath};
+use coracle_kinds::validation::{label, meta};
+use coracle_store::{View, Write};
+use serde_json::{Value, json};
+
+use super::Custom;
+use crate::extension::webhook::{Calls, Reply, WebhookCall};
+use crate::proposal::{Finish, Proposal, put};
+
+/// How long a conversion may take, as in Kubernetes.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The server converts a list in batches of about this many stored bytes.
+const BATCH_BYTES: usize = 4 << 20;
+/// The largest answer of a conversion webhook.
+const ANSWER_BYTES_MAX: usize = 32 << 20;
+/// How many bytes the defaults may add to the objects of one list.
+const GROWTH_BYTES_MAX: usize = 64 << 20;
+
+/// The conversion webhook of a definition.
+#[derive(Debug)]
+pub(crate) struct Webhook {
+    client: Arc<ClientConfig>,
+    /// The `apiVersion` of its ConversionReviews.
+    review_version: String,
+}
+
+impl Custom {
+    /// Replaces each stored object by its form in this version. An object that was written under the current schema stays as it is.
+    pub(crate) fn present(&self, calls: &mut Calls, objects: &mut [&mut Arc<Object>]) -> Result<(), Status> {
+        let version = self.version();
+        let mut outdated = objects.iter_mut().filter(|object| object.attribute(STAMP) != version.stamp).peekable();
+        let mut growth = 0;
+        while outdated.peek().is_some() {
+            let (mut batch, mut values, mut bytes) = (Vec::new(), Vec::new(), 0);
+            while let Some(object) = outdated.next_if(|_| bytes < BATCH_BYTES) {
+                let value = self.read(object)?;
+                let size = value.to_string().len();
+                bytes += size;
+                growth += size.saturating_sub(object.body().len());
+                values.push(value);
+                batch.push(object);
+            }
+            if growth > GROWTH_BYTES_MAX {
+                return Err(Status::internal(
+                    "the defaults of the schema make the list too large: ask for it in pages",
+                ));
+            }
+            self.convert(calls, &mut values)?;
+            for (object, value) in batch.into_iter().zip(values) {
+                let attributes = version.rules.attributes(&value);
+                **object = Arc::new(Object::new(object.key().clone(), object.revision(), value, attributes));
+            }
+        }
+        Ok(())
+    }
+
+    /// An object in the version in which it is stored, pruned and defaulted by that version's current schema.
+    fn read(&self, object: &Object) -> Result<Value, Status> {
+        let name = object.attribute(STORED_VERSION);
+        let mut value = object.value(Some(&self.resource().gvk));
+        if let Some(stored) = self.in_version(name) {
+            value = stored.pruned(&value)?;
+            stored.version().rules.default(&mut value);
+        } else {
+            // The definition dropped the version before its objects were migrated. Conversion may still know it.
+            value["apiVersion"] = format!("{}/{name}", self.definition.group_resource.group).into();
+        }
+        Ok(value)
+    }
+
+    /// Converts the object that a proposal writes to the storage version, and prepares the answer in this version.
+    pub(crate) fn store(&self, calls: &mut Calls, view: &View, proposal: &mut Proposal) -> Result<(), Status> {
+        let Finish::Written { code, shape, .. } = proposal.finish else { return Ok(()) };
+        let (key, writes) = (&proposal.key, &mut proposal.transaction.writes);
+        let written = |writes: &[Write]| match writes {
+            [Write::Put { body, attributes, .. }] => {
+                let revision = view.object(key).map_or(Revision(0), |old| old.revision());
+                Object::from_body(key.clone(), revision, body.clone(), attributes.clone()).map_err(Status::internal)
+            }
+            _ => Err(Status::internal("the write left no object")),
+        };
+        if let Some(index) = self.definition.versions.iter().position(|one| one.storage).filter(|_| !self.is_storage())
+        {
+            let storage = Self { index, ..self.clone() };
+            let mut value = written(writes)?.value(Some(&self.resource().gvk));
+            storage.convert(calls, std::slice::from_mut(&mut value))?;
+            *writes = put(&storage.version().rules, key, value)?.writes;
+            let mut object = Arc::new(written(writes)?);
+            self.present(calls, &mut [&mut object])?;
+            proposal.finish = Finish::Converted { code, object, shape };
+        }
+        // A new stamp alone is no change: the object keeps its revision, and watchers hear nothing.
+        if let ([Write::Put { body, attributes, .. }], Some(old)) = (writes.as_mut_slice(), view.object(key))
+            && body == old.body()
+            && attributes.get(STORED_VERSION) == old.attributes().get(STORED_VERSION)
+        {
+            Attributes::clone_from(attributes, old.attributes());
+        }
+        Ok(())
+    }
+
+    /// Converts objects of any versions to this version, with at most one call of the webhook.
+    pub(crate) fn convert(&self, calls: &mut Calls, objects: &mut [Value]) -> Result<(), Status> {
+        for object in self.convert_without_defaults(calls, objects)? {
+            if self.is_storage() {
+                self.version().rules.default(object);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the objects that had another version.
+    pub(crate) fn convert_without_defaults<'a>(
+        &self,
+        calls: &mut Calls,
+        objects: &'a mut [Value],
+    ) -> Result<Vec<&'a mut Value>, Status> {
+        let wanted = self.resource().gvk.api_version();
+        let mut others: Vec<&mut Value> = objects.iter_mut().filter(|object| object["apiVersion"] != wanted).collect();
+        if let Some(first) = others.first()
+            && let Some(webhook) = self.webhook()
+        {
+            let subject = format!("{}, Kind={}", text(first, "apiVersion"), text(first, "kind"));
+            let reply = calls.call(|uid| {
+                let request = json!({"uid": uid, "desiredAPIVersion": wanted, "objects": others});
+                let review =
+                    json!({"kind": "ConversionReview", "apiVersion": webhook.review_version, "request": request});
+                WebhookCall {
+                    name: self.definition.object.key().name.to_string(),
+                    client: Arc::clone(&webhook.client),
+                    timeout: TIMEOUT,
+                    body: review.to_string().into(),
+                    answer_bytes_max: ANSWER_BYTES_MAX,
+                }
+            })?;
+            let failed = |why: String| Status::failure(500, None, format!("conversion webhook for {subject} {why}"));
+            let converted = webhook.objects_of(&reply).map_err(|why| failed(format!("failed: {why}")))?;
+            if converted.len() != others.len() {
+                return Err(failed(format!("returned {} objects, expected {}", converted.len(), others.len())));
+            }
+            for (index, (object, converted)) in others.iter_mut().zip(converted).enumerate() {
+                **object = accepted(object, converted, &wanted)
+                    .map_err(|why| failed(format!("returned invalid converted object at index {index}: {why}")))?;
+            }
+        }
+        for object in &mut others {
+            **object = self.pruned(object)?;
+        }
+        Ok(others)
+    }
+
+    pub(crate) fn webhook(&self) -> Option<&Webhook> {
+        let read = || {
+            let stored = self.definition.object.fields(Only(&[("spec", Only(&[("conversion", All)]))]));
+            let webhook = &stored["spec"]["conversion"]["webhook"];
+            let mut versions = items(webhook, "conversionReviewVersions").iter().filter_map(Value::as_str);
+            let version = versions.find(|version| matches!(*version, "v1" | "v1beta1"))?;
+            let client = Arc::new(ClientConfig::read(&webhook["clientConfig"]));
+            Some(Webhook { client, review_version: format!("apiextensions.k8s.io/{version}") })
+        };
+        self.compiled.webhook.get_or_init(read).as_ref()
+    }
+}
+
+impl Webhook {
+    fn objects_of<'a>(&self, reply: &'a Reply) -> Result<&'a [Value], String> {
+        let review = reply.body.as_ref().map_err(Clone::clone)?;
+        let (response, expected) = (&review["response"], &self.review_version);
+        // Version v1beta1 of the protocol checks neither the kind nor the uid.
+        let is_strict = expected.ends_with("/v1");
+        let (version, kind) = (text(review, "apiVersion"), text(review, "kind"));
+        if is_strict && (version != expected || kind != "ConversionReview") {
+            return Err(format!(
+                "expected webhook response of {expected}, Kind=ConversionReview, got {version}, Kind={kind}"
+            ));
+        }
+        if !response.is_object() {
+            return Err("no response provided".to_owned());
+        }
+        if is_strict && response["uid"] != reply.uid {
+            return Err(format!("expected response.uid={:?}, got {:?}", reply.uid, text(response, "uid")));
+        }
+        match (text(&response["result"], "status"), text(&response["result"], "message")) {
+            ("Success", _) => Ok(items(response, "convertedObjects")),
+            (status, "") => Err(format!("response.result.status was '{status}', not 'Success'")),
+            (_, message) => Err(message.to_owned()),
+        }
+    }
+}
+
+/// The webhook's object with the original's metadata. A webhook may change only the labels and annotations there.
+fn accepted(original: &Value, converted: &Value, wanted: &str) -> Result<Value, String> {
+    if converted["apiVersion"] != wanted {
+        return Err(format!("invalid groupVersion (expected {wanted}, received {})", text(converted, "apiVersion")));
+    }
+    let identity =
+        [("kind", "/kind"), ("name", "/metadata/name"), ("namespace", "/metadata/namespace"), ("UID", "/metadata/uid")];
+    for (name, pointer) in identity {
+        let [was, is] =
+            [original, converted].map(|one| one.pointer(pointer).and_then(Value::as_str).unwrap_or_default());
+        if was != is {
+            return Err(format!("must have the same {name}: {was} != {is}"));
+        }
+    }
+    let (metadata, mut causes) = (&converted["metadata"], Causes::new());
+    label::check_labels(&metadata["labels"], &FieldPath::new("metadata.labels"), &mut causes);
+    meta::check_annotations(&metadata["annotations"], &FieldPath::new("metadata.annotations"), &mut causes);
+    if !causes.is_empty() {
+        return Err(Cause::join(&causes.into_vec()));
+    }
+    let mut object = converted.clone();
+    restore(&mut object, original, "metadata");
+    for field in ["labels", "annotations"] {
+        restore(&mut object["metadata"], metadata, field);
+    }
+    Ok(object)
+}

@@ -1,0 +1,6 @@
+//! The controllers of the API group `apps`.
+
+pub(crate) mod daemon_set;
+pub(crate) mod deployment;
+pub(crate) mod replica_set;
+pub(crate) mod stateful_set;

@@ -1,0 +1,200 @@
+//! From the values of one metric to the number of replicas that would meet its target.
+//!
+//! Amounts are thousandths in floats: they are whole numbers in practice, and no value of an adapter can overflow them.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::typed::{
+    Container, FromJson, HPAScalingRules, HorizontalPodAutoscalerSpec, MetricSource, MetricTarget, ObjectReference,
+    Pod, PodStatus, ResourceRequirements,
+};
+use coracle_api::{LabelSelector, Quantity, Response, json};
+use coracle_base::Timestamp;
+use serde_json::{Value, json};
+
+use super::metric::Metric;
+use crate::Context;
+use crate::autoscaling::scale::Scale;
+use crate::object::value_of;
+
+/// A ratio this close to 1 changes nothing, unless the behavior has a tolerance of its own.
+const TOLERANCE: f64 = 0.1;
+/// For so long after its start, a pod's CPU counts only if the pod was ready during the whole measurement.
+const CPU_INITIALIZATION: Duration = Duration::from_mins(5);
+/// A pod whose readiness last changed so soon after its start was never ready.
+const INITIAL_READINESS: Duration = Duration::from_secs(30);
+/// The most bytes of a metrics server's error that go into a condition.
+const ERROR_BYTES_MAX: usize = 512;
+
+/// The target of an autoscaler with its pods.
+pub(super) struct Target<'a> {
+    pub(super) scale: &'a Scale,
+    pods: Vec<Arc<Value>>,
+    tolerated: RangeInclusive<f64>,
+    now: Timestamp,
+}
+
+/// Sums over some pods. A pod's weight is its request for a target utilization, and 1 for a target value.
+#[derive(Clone, Copy, Default)]
+struct Group {
+    pods: u32,
+    weight: f64,
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn of(
+        Context { view, pods, now, .. }: Context<'_>,
+        scale: &'a Scale,
+        selector: &LabelSelector,
+        spec: HorizontalPodAutoscalerSpec<'_>,
+    ) -> Self {
+        let pods = pods.selected(&scale.object.key().namespace, selector);
+        let pods = pods.into_iter().filter(|entry| !entry.is_going() && entry.pod.status.phase != "Failed");
+        let tolerance = |rules: HPAScalingRules<'_>| rules.tolerance().map_or(TOLERANCE, Quantity::as_f64);
+        let tolerated = 1.0 - tolerance(spec.behavior().scale_down())..=1.0 + tolerance(spec.behavior().scale_up());
+        Self { scale, pods: pods.filter_map(|entry| value_of(view, &entry.object)).collect(), tolerated, now: now.wall }
+    }
+
+    /// The replicas that a metric asks for, and its `current` for the status.
+    pub(super) fn propose(&self, metric: &Metric<'_>, answer: &Response) -> Result<(i64, Value), String> {
+        let body: Value = serde_json::from_slice(&answer.bytes()).unwrap_or_default();
+        if !answer.is_success() {
+            let why = json::text(&body, "message");
+            return Err(format!(
+                "the metrics API answered {}: {}",
+                answer.status,
+                &why[..why.floor_char_boundary(ERROR_BYTES_MAX)]
+            ));
+        }
+        match (metric.kind, json::items(&body, "items")) {
+            (_, []) => Err("no metrics returned from the metrics API".into()),
+            ("Object" | "External", items) => self.of_total(metric.source.target(), items),
+            (_, items) => self.of_pods(metric.source, items),
+        }
+    }
+
+    fn of_total(&self, target: MetricTarget<'_>, items: &[Value]) -> Result<(i64, Value), String> {
+        let total = items
+            .iter()
+            .map(|item| millis(Quantity::of(&item["value"])))
+            .sum::<Option<f64>>()
+            .ok_or("a value is no quantity")?;
+        if let Some(each) = millis(target.average_value()) {
+            let pods = self.scale.observed.max(1) as f64;
+            return Ok((
+                self.replicas(total / (each * pods), pods),
+                json!({"averageValue": written((total / pods).ceil())}),
+            ));
+        }
+        let ready = self.pods.iter().filter(|pod| Pod(pod).is_ready()).count();
+        let target = millis(target.value()).filter(|_| ready > 0).ok_or("no pod of the target is ready")?;
+        Ok((self.replicas(total / target, ready as f64), json!({"value": written(total)})))
+    }
+
+    fn of_pods(&self, source: MetricSource<'_>, items: &[Value]) -> Result<(i64, Value), String> {
+        let samples: BTreeMap<&str, &Value> = items
+            .iter()
+            .map(|item| (ObjectReference(item.get("describedObject").unwrap_or(&item["metadata"])).name(), item))
+            .collect();
+        let percent =
+            source.target().average_utilization().filter(|_| !source.name().is_empty()).map(|percent| percent as f64);
+        let ([mut measured, mut missing, mut starting], mut used) = ([Group::default(); 3], 0.0);
+        for pod in self.pods.iter().map(|pod| Pod(pod)) {
+            let sample = samples.get(pod.metadata().name());
+            let group = match sample.and_then(|sample| Some((sample, usage(source, sample)?))) {
+                _ if pod.status().phase() == "Pending" => &mut starting,
+                None => &mut missing,
+                Some((sample, _)) if source.name() == "cpu" && self.is_starting(pod.status(), sample) => &mut starting,
+                Some((_, amount)) => {
+                    used += amount;
+                    &mut measured
+                }
+            };
+            group.pods += 1;
+            group.weight += if percent.is_some() { request(source, pod)? / 100.0 } else { 1.0 };
+        }
+        if measured.weight <= 0.0 {
+            return Err("did not receive metrics for targeted pods (pods might be unready)".into());
+        }
+        let target = percent.or_else(|| millis(source.target().average_value())).ok_or("the metric has no target")?;
+        let level = (used / measured.weight).floor();
+        let mut current = json!({"averageValue": written(used / f64::from(measured.pods))});
+        if percent.is_some() {
+            current["averageUtilization"] = (level as i32).into();
+        }
+        // Pods without a value count against the change: as idle on the way up, and as fully used on the way down.
+        let is_up = level > target;
+        if !is_up {
+            starting = Group::default();
+            used += missing.weight * percent.map_or(target, |percent| percent.max(100.0));
+        }
+        let ratio = (used / (measured.weight + missing.weight + starting.weight)).floor() / target;
+        let replicas = self.replicas(ratio, (measured.pods + missing.pods + starting.pods).into());
+        let turns =
+            missing.pods + starting.pods > 0 && (is_up != (ratio > 1.0) || is_up != (replicas > self.scale.desired));
+        Ok((if turns { self.scale.desired } else { replicas }, current))
+    }
+
+    fn replicas(&self, ratio: f64, pods: f64) -> i64 {
+        /// Keeps a rounding error in the product from adding a replica.
+        const SLACK: f64 = 1e-9;
+        if self.tolerated.contains(&ratio) {
+            self.scale.desired
+        } else {
+            ((ratio * pods - SLACK).ceil() as i32).max(0).into()
+        }
+    }
+
+    /// Whether a sample of CPU shows the pod's start rather than its work.
+    fn is_starting(&self, status: PodStatus<'_>, sample: &Value) -> bool {
+        let Some((started, ready)) = status.start_time().zip(status.ready().present()) else {
+            return true;
+        };
+        let (since, is_unready) = (ready.last_transition_time().unwrap_or(started), ready.status() == "False");
+        if self.now.saturating_since(started) >= CPU_INITIALIZATION {
+            return is_unready && since.saturating_since(started) < INITIAL_READINESS;
+        }
+        let window: f64 = json::text(sample, "window").trim_end_matches('s').parse().unwrap_or(60.0);
+        is_unready
+            || <Option<Timestamp>>::from_json(&sample["timestamp"])
+                .is_none_or(|at| at.saturating_since(since).as_secs_f64() < window)
+    }
+}
+
+fn millis(quantity: Option<Quantity>) -> Option<f64> {
+    quantity.map(|quantity| quantity.millis() as f64)
+}
+
+fn written(millis: f64) -> String {
+    Quantity::from_millis(millis as i64).to_string()
+}
+
+fn is_counted(source: MetricSource<'_>, container: &str) -> bool {
+    ["", container].contains(&source.container())
+}
+
+fn usage(source: MetricSource<'_>, sample: &Value) -> Option<f64> {
+    let resource = source.name();
+    if resource.is_empty() {
+        return millis(Quantity::of(&sample["value"]));
+    }
+    let containers = json::items(sample, "containers").iter();
+    let mut containers = containers.filter(|one| is_counted(source, Container(one).name())).peekable();
+    containers.peek()?;
+    containers.map(|container| millis(Quantity::of(&container["usage"][resource]))).sum()
+}
+
+fn request(source: MetricSource<'_>, pod: Pod<'_>) -> Result<f64, String> {
+    let (resource, spec) = (source.name(), pod.spec());
+    let of = |resources: ResourceRequirements<'_>| millis(resources.requests().get(resource));
+    if let Some(whole) = of(spec.resources()).filter(|_| source.container().is_empty()) {
+        return Ok(whole);
+    }
+    let containers = spec.main_and_sidecar_containers().filter(|one| is_counted(source, one.name()));
+    let lacking =
+        |name: &str| format!("missing request for {resource} in container {name} of Pod {}", pod.metadata().name());
+    containers.map(|one| of(one.resources()).ok_or_else(|| lacking(one.name()))).sum()
+}

@@ -1,0 +1,4 @@
+//! The controllers of the API group `batch`.
+
+pub(crate) mod cron_job;
+pub(crate) mod job;

@@ -1,0 +1,213 @@
+//! Counts each ended pod of a Job exactly once, in three writes.
+//!
+//! First the status lists the pod's uid in `uncountedTerminatedPods`. Then the pod loses its finalizer. Then the status drops the uid
+//! and raises the counter. An Indexed Job records a success in `completedIndexes` instead, which needs no third write.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_api::Uid;
+use coracle_api::typed::{Job, JobSpec, List};
+use coracle_api::workload::indexes::Indexes;
+use serde_json::{Value, json};
+
+use super::policy::{Treatment, treatment};
+use super::verdict::Verdict;
+use super::{FAILURES, IGNORED_FAILURES, INDEX, is_tracked};
+use crate::object::count;
+use crate::pod::PodEntry;
+use crate::workload::Owner;
+
+/// How many uids each list of `uncountedTerminatedPods` holds: both together stay below 20 KB.
+const UNCOUNTED_MAX: usize = 250;
+
+/// `status.succeeded` or `status.failed`, with the pods on their way into it.
+#[derive(Debug, Default)]
+pub(super) struct Counter<'a> {
+    counted: i64,
+    /// Listed in the stored status, and still with the finalizer.
+    listed: BTreeSet<&'a str>,
+    /// Not listed yet.
+    new: Vec<&'a str>,
+}
+
+impl<'a> Counter<'a> {
+    fn of(counted: i64, uids: List<'a, &'a str>, tracked: &BTreeSet<&str>) -> Self {
+        let listed: BTreeSet<&str> = uids.clone().filter(|uid| tracked.contains(uid)).collect();
+        Self { counted: counted + (uids.len() - listed.len()) as i64, listed, new: Vec::new() }
+    }
+
+    pub(super) fn total(&self) -> i64 {
+        self.counted + (self.listed.len() + self.new.len()) as i64
+    }
+
+    fn uncounted(&self) -> Value {
+        let room = UNCOUNTED_MAX.saturating_sub(self.listed.len());
+        let uids: BTreeSet<&str> = self.listed.iter().chain(self.new.iter().take(room)).copied().collect();
+        if uids.is_empty() { Value::Null } else { uids.into_iter().collect() }
+    }
+}
+
+/// The last failed pod of an index that runs again. It keeps its finalizer until its replacement carries these numbers.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Retry<'a> {
+    pub(super) pod: &'a PodEntry,
+    pub(super) failures: i64,
+    pub(super) ignored: i64,
+}
+
+/// The state of a Job's pods.
+#[derive(Debug, Default)]
+pub(super) struct Tally<'a> {
+    pub(super) active: Vec<PodEntry>,
+    pub(super) terminating: Vec<&'a PodEntry>,
+    pub(super) succeeded: Counter<'a>,
+    pub(super) failed: Counter<'a>,
+    pub(super) completed_indexes: Indexes,
+    pub(super) failed_indexes: Indexes,
+    /// By index, with `backoffLimitPerIndex`.
+    pub(super) retries: BTreeMap<i64, Retry<'a>>,
+    /// The pods that have ended and that the stored status does not know yet.
+    pub(super) ended: Vec<&'a PodEntry>,
+    /// The pods whose finalizer can go.
+    pub(super) counted: Vec<&'a PodEntry>,
+    /// The message of a `FailJob` rule that a pod matches.
+    pub(super) fatal: Option<String>,
+    /// Whether every pod has ended and is counted.
+    pub(super) is_all_counted: bool,
+}
+
+pub(super) fn is_indexed(spec: JobSpec<'_>) -> bool {
+    spec.completion_mode() == Some("Indexed")
+}
+
+/// Whether a terminating pod keeps its place until it has ended.
+pub(super) fn waits_for_termination(spec: JobSpec<'_>) -> bool {
+    spec.pod_replacement_policy() == Some("Failed")
+}
+
+/// The pod's index, where it is one of the Job's.
+pub(super) fn index_of(spec: JobSpec<'_>, entry: &PodEntry) -> Option<i64> {
+    entry.pod.annotated_number(INDEX).filter(|index| is_indexed(spec) && *index < spec.completions().unwrap_or(0))
+}
+
+fn uid(entry: &PodEntry) -> &str {
+    entry.uid().map_or("", Uid::as_str)
+}
+
+impl<'a> Tally<'a> {
+    /// `verdict` is the one in the stored status.
+    pub(super) fn of(job: &Owner<'a>, pods: &'a [PodEntry], verdict: Option<&Verdict>) -> Self {
+        let (spec, status) = (Job(job.value).spec(), Job(job.value).status());
+        let tracked = || pods.iter().filter(|entry| is_tracked(&entry.object));
+        let uids = tracked().map(uid).collect();
+        // An elastic Job may have shrunk since the status was written.
+        let stored = |text| Indexes::parse(text, i64::MAX).unwrap_or_default().below(spec.completions().unwrap_or(0));
+        let mut tally = Self {
+            active: pods.iter().filter(|entry| entry.is_active()).cloned().collect(),
+            terminating: pods.iter().filter(|entry| entry.is_going() && !entry.pod.is_terminal()).collect(),
+            succeeded: Counter::of(status.succeeded(), status.uncounted_terminated_pods().succeeded(), &uids),
+            failed: Counter::of(status.failed(), status.uncounted_terminated_pods().failed(), &uids),
+            completed_indexes: stored(status.completed_indexes()),
+            failed_indexes: stored(status.failed_indexes().unwrap_or_default()),
+            is_all_counted: uids.is_empty() && pods.iter().all(|entry| entry.pod.is_terminal()),
+            ..Self::default()
+        };
+        let (mut completed, mut failures) = (Vec::new(), Vec::new());
+        for entry in tracked() {
+            let index = index_of(spec, entry);
+            let is_listed = tally.succeeded.listed.contains(uid(entry)) || tally.failed.listed.contains(uid(entry));
+            let is_stray = is_indexed(spec) && index.is_none() && !entry.is_active();
+            let has_failed = entry.pod.status.phase == "Failed" || (entry.is_going() && !waits_for_termination(spec));
+            if is_listed || is_stray {
+                tally.counted.push(entry);
+            } else if entry.pod.status.phase == "Succeeded" {
+                tally.ended.push(entry);
+                match index {
+                    Some(index) if tally.is_decided(index) => tally.counted.push(entry),
+                    Some(index) => completed.push(index),
+                    None => tally.succeeded.new.push(uid(entry)),
+                }
+            } else if verdict.is_some_and(|verdict| verdict.succeeded) && (entry.is_going() || !has_failed) {
+                // The controller ends this pod because the Job has succeeded, which is no failure.
+                tally.counted.push(entry);
+            } else if has_failed || verdict.is_some() {
+                tally.ended.push(entry);
+                failures.push((entry, index, treatment(spec, entry)));
+            } else if job.object.is_terminating() {
+                tally.counted.push(entry);
+            }
+        }
+        tally.completed_indexes = tally.completed_indexes.with(completed);
+        if is_indexed(spec) {
+            tally.succeeded.counted = tally.completed_indexes.count();
+        }
+        if let Some(limit) =
+            spec.backoff_limit_per_index().filter(|_| verdict.is_none() && !job.object.is_terminating())
+        {
+            tally.judge_indexes(spec, limit, &failures);
+        }
+        for (entry, index, treatment) in failures {
+            let is_kept =
+                index.and_then(|index| tally.retries.get(&index)).is_some_and(|retry| uid(retry.pod) == uid(entry));
+            match treatment {
+                Treatment::FailJob(message) => {
+                    tally.fatal.get_or_insert(message);
+                    tally.failed.new.push(uid(entry));
+                }
+                _ if is_kept => {}
+                Treatment::Ignore => tally.counted.push(entry),
+                Treatment::Count | Treatment::FailIndex => tally.failed.new.push(uid(entry)),
+            }
+        }
+        tally
+    }
+
+    /// Whether the index has succeeded or failed for good.
+    pub(super) fn is_decided(&self, index: i64) -> bool {
+        self.completed_indexes.contains(index) || self.failed_indexes.contains(index)
+    }
+
+    /// Finds the indexes that have failed for good, and the ones that run again.
+    fn judge_indexes(&mut self, spec: JobSpec<'_>, limit: i64, failures: &[(&'a PodEntry, Option<i64>, Treatment)]) {
+        let mut failed = Vec::new();
+        for (pod, index, treatment) in failures {
+            let Some(index) = index.filter(|index| !self.is_decided(*index)) else { continue };
+            let after = |name, adds: bool| pod.pod.annotated_number(name).unwrap_or(0) + i64::from(adds);
+            let is_ignored = *treatment == Treatment::Ignore;
+            let retry =
+                Retry { pod, failures: after(FAILURES, !is_ignored), ignored: after(IGNORED_FAILURES, is_ignored) };
+            if *treatment == Treatment::FailIndex || retry.failures > limit {
+                failed.push(index);
+            }
+            let last = self.retries.entry(index).or_insert(retry);
+            if retry.failures + retry.ignored > last.failures + last.ignored {
+                *last = retry;
+            }
+        }
+        for index in self.active.iter().filter_map(|entry| index_of(spec, entry)).chain(failed.iter().copied()) {
+            self.retries.remove(&index);
+        }
+        self.failed_indexes = self.failed_indexes.with(failed);
+    }
+
+    /// The failures that count against `backoffLimit`, with the pods that wait for their replacement.
+    pub(super) fn failures(&self) -> i64 {
+        let counts = |retry: &&Retry<'_>| retry.failures > retry.pod.pod.annotated_number(FAILURES).unwrap_or(0);
+        self.failed.total() + self.retries.values().filter(counts).count() as i64
+    }
+
+    /// The counters and lists of the status, for a merge patch.
+    pub(super) fn status(&self, job: Job<'_>) -> Value {
+        let mut status = json!({"succeeded": count(self.succeeded.counted), "failed": count(self.failed.counted)});
+        let (succeeded, failed) = (self.succeeded.uncounted(), self.failed.uncounted());
+        let stored = job.status().uncounted_terminated_pods().json();
+        if stored.is_null() || stored["succeeded"] != succeeded || stored["failed"] != failed {
+            status["uncountedTerminatedPods"] = json!({"succeeded": succeeded, "failed": failed});
+        }
+        status["completedIndexes"] = Some(self.completed_indexes.to_string()).filter(|text| !text.is_empty()).into();
+        if job.spec().backoff_limit_per_index().is_some() {
+            status["failedIndexes"] = self.failed_indexes.to_string().into();
+        }
+        status
+    }
+}

@@ -1,0 +1,224 @@
+//! Deletes terminating namespaces: first their pods, then their other objects, then the namespace.
+//!
+//! It knows no kind: it deletes every stored object in the namespace.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coracle_api::cluster::aggregation::CONTENT_REMAINING;
+use coracle_api::resources::{API_SERVICES, KEY_VALUES, NAMESPACE, NAMESPACES, PODS};
+use coracle_api::typed::Namespace;
+use coracle_api::{GroupResource, Object, ObjectKey};
+use coracle_store::View;
+use serde_json::{Value, json};
+
+use crate::cleanup::aggregated;
+use crate::manager::ACTIONS_MAX;
+use crate::object::{conditions_of, delete, patch_status, read, set_condition};
+use crate::workload::REST_PER_POD;
+use crate::{Action, Context, Controller, Outcome, Refusals, Watch};
+
+/// The finalizer that this controller removes.
+const KUBERNETES: &str = "kubernetes";
+
+/// The namespace controller.
+#[derive(Debug, Default)]
+pub(crate) struct NamespaceController;
+
+impl Controller for NamespaceController {
+    fn name(&self) -> &'static str {
+        "namespace-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::own(NAMESPACES), Watch::every(terminating_namespace_of), Watch::of(API_SERVICES, all_terminating)]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let Some((object, value)) = read(context.view, key) else { return Outcome::default() };
+        if !object.is_terminating() || !holds(&value) {
+            return Outcome::default();
+        }
+        if Namespace(&value).status().phase() != "Terminating" {
+            let phase = json!({"phase": "Terminating"});
+            return patch_status(&object, &value, phase).into_iter().collect::<Vec<_>>().into();
+        }
+        let content = Content::of(context.view, &key.name, context.refusals);
+        if content.is_empty() {
+            let is_swept = Namespace(&value).status().conditions().of_type(CONTENT_REMAINING).status() == "False"
+                || aggregated::servers(context.view).next().is_none();
+            return Vec::from_iter(is_swept.then(|| finalize(&object))).into();
+        }
+        let batch = context.refusals.pick(&content.standing, ACTIONS_MAX, |object| object.key());
+        let deletions = batch.iter().map(|object| delete(object, Some("Background")));
+        if content.untried > 0 {
+            return deletions.collect::<Vec<_>>().into();
+        }
+        let mut conditions = conditions_of(&value);
+        for (r#type, status, reason, message) in content.conditions() {
+            set_condition(&mut conditions, r#type, status, reason, &message, context.now.wall);
+        }
+        let status = patch_status(&object, &value, json!({"conditions": conditions}));
+        let actions = status.into_iter().chain(deletions).collect();
+        // Each object that goes wakes the namespace, and this look read all that remain.
+        let rest = REST_PER_POD * content.counts.values().sum::<usize>().saturating_sub(ACTIONS_MAX) as u32;
+        Outcome { actions, requeue_after: None, rest }
+    }
+}
+
+fn terminating_namespace_of(view: &View, object: &Object) -> Vec<ObjectKey> {
+    let namespace = &object.key().namespace;
+    if namespace.is_empty() {
+        return Vec::new();
+    }
+    let key = ObjectKey::new(NAMESPACES, "", namespace);
+    let terminates = view.object(&key).is_some_and(|namespace| namespace.is_terminating());
+    if terminates { vec![key] } else { Vec::new() }
+}
+
+fn all_terminating(view: &View, _: &Object) -> Vec<ObjectKey> {
+    let all = view.list(&NAMESPACES, None);
+    all.filter(|one| one.is_terminating()).map(|one| one.key().clone()).collect()
+}
+
+/// Whether the namespace still waits for this controller.
+fn holds(namespace: &Value) -> bool {
+    Namespace(namespace).spec().finalizers().any(|finalizer| finalizer == KUBERNETES)
+}
+
+fn finalize(namespace: &Object) -> Action {
+    let mut object = namespace.value(Some(&NAMESPACE));
+    if let Some(finalizers) = object["spec"]["finalizers"].as_array_mut() {
+        finalizers.retain(|finalizer| finalizer != KUBERNETES);
+    }
+    Action::Update { key: namespace.key().clone(), subresource: Some("finalize"), object }
+}
+
+/// The contents of a namespace, with the next objects to delete.
+#[derive(Debug, Default)]
+struct Content {
+    counts: BTreeMap<GroupResource, usize>,
+    /// Finalizers, and how many objects wait for each.
+    finalizers: BTreeMap<String, usize>,
+    /// Objects that are not being deleted yet, pods before all others.
+    standing: Vec<Arc<Object>>,
+    /// How many of them have no refusal. The list ends after a batch of these.
+    untried: usize,
+    /// For each resource, why the API server refuses to delete its first refused object.
+    errors: BTreeMap<GroupResource, String>,
+}
+
+impl Content {
+    fn of(view: &View, namespace: &str, refusals: &Refusals) -> Self {
+        let mut content = Self::default();
+        let mut resources = view.resources();
+        // No request can delete the objects of a definition that was removed by force, so they hold no namespace.
+        let registry = view.registry();
+        resources
+            .retain(|resource| registry.is_reserved(&resource.group) || registry.by_group_resource(resource).is_some());
+        resources.sort_by_key(|resource| *resource != PODS);
+        for resource in resources {
+            let count = view.count(&resource, Some(namespace));
+            if count == 0 {
+                continue;
+            }
+            // The API does not serve these: the leader removes them itself.
+            if resource != KEY_VALUES {
+                content.add(view.list(&resource, Some(namespace)), refusals);
+            }
+            let only_pods_for_now = resource == PODS;
+            content.counts.insert(resource, count);
+            if only_pods_for_now {
+                break;
+            }
+        }
+        content
+    }
+
+    fn add<'a>(&mut self, objects: impl Iterator<Item = &'a Arc<Object>>, refusals: &Refusals) {
+        for object in objects {
+            if !object.is_terminating() {
+                self.standing.push(Arc::clone(object));
+                match refusals.message(object.key()) {
+                    Some(why) => _ = self.errors.entry(object.key().resource.clone()).or_insert_with(|| why.to_owned()),
+                    None => self.untried += 1,
+                }
+                if self.untried >= ACTIONS_MAX {
+                    return;
+                }
+            }
+            for finalizer in &object.metadata().finalizers {
+                *self.finalizers.entry(finalizer.clone()).or_insert(0) += 1;
+            }
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.counts.is_empty()
+    }
+
+    /// The conditions of a namespace that waits: type, status, reason and message.
+    fn conditions(&self) -> Vec<(&'static str, &'static str, &'static str, String)> {
+        let remaining: Vec<String> = self
+            .counts
+            .iter()
+            .map(|(resource, count)| format!("{}.{} has {count} resource instances", resource.resource, resource.group))
+            .collect();
+        let finalizers: Vec<String> = self
+            .finalizers
+            .iter()
+            .map(|(finalizer, count)| format!("{finalizer} in {count} resource instances"))
+            .collect();
+        let errors: Vec<&str> = self.errors.values().map(String::as_str).collect();
+        vec![
+            (
+                "NamespaceDeletionDiscoveryFailure",
+                "False",
+                "ResourcesDiscovered",
+                "All resources successfully discovered".into(),
+            ),
+            (
+                "NamespaceDeletionGroupVersionParsingFailure",
+                "False",
+                "ParsedGroupVersions",
+                "All legacy kube types successfully parsed".into(),
+            ),
+            if errors.is_empty() {
+                (
+                    "NamespaceDeletionContentFailure",
+                    "False",
+                    "ContentDeleted",
+                    "All content successfully deleted, may be waiting on finalization".into(),
+                )
+            } else {
+                let message =
+                    format!("Failed to delete all resource types, {} remaining: {}", errors.len(), errors.join(", "));
+                ("NamespaceDeletionContentFailure", "True", "ContentDeletionFailed", message)
+            },
+            (
+                "NamespaceContentRemaining",
+                "True",
+                "SomeResourcesRemain",
+                format!("Some resources are remaining: {}", remaining.join(", ")),
+            ),
+            if finalizers.is_empty() {
+                (
+                    "NamespaceFinalizersRemaining",
+                    "False",
+                    "ContentHasNoFinalizers",
+                    "All content-preserving finalizers finished".into(),
+                )
+            } else {
+                (
+                    "NamespaceFinalizersRemaining",
+                    "True",
+                    "SomeFinalizersRemain",
+                    format!("Some content in the namespace has finalizers remaining: {}", finalizers.join(", ")),
+                )
+            },
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,163 @@
+//! Removes leftover pods: those of a deleted node, terminating pods without a node, and ended pods beyond a limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_api::resources::{NODES, PODS};
+use coracle_api::workload::pod::is_terminal;
+use coracle_api::{Object, ObjectKey};
+use coracle_base::{Instant, Timestamp};
+use coracle_store::View;
+use serde_json::json;
+
+use crate::node::node_key;
+use crate::object::{conditions_of, patch, patch_status, set_condition, value_of};
+use crate::pod::PodEntry;
+use crate::{Action, Context, Controller, Failure, Outcome, Watch};
+
+/// How many ended pods are kept: Kubernetes' `--terminated-pod-gc-threshold`.
+const TERMINATED_MAX: usize = 12_500;
+/// How long a node must be missing before its pods go: it may only be registering anew.
+const QUARANTINE: Duration = Duration::from_secs(40);
+
+/// The pod garbage collector.
+#[derive(Debug)]
+pub(crate) struct PodGarbageCollector {
+    terminated_max: usize,
+    /// Ended pods, the oldest first.
+    terminated: BTreeSet<(Option<Timestamp>, ObjectKey)>,
+    created: BTreeMap<ObjectKey, Option<Timestamp>>,
+    /// Since when a node that pods name is missing.
+    missing: BTreeMap<String, Instant>,
+}
+
+impl Default for PodGarbageCollector {
+    fn default() -> Self {
+        Self::keeping(TERMINATED_MAX)
+    }
+}
+
+impl PodGarbageCollector {
+    /// A collector that keeps this many ended pods.
+    pub(crate) fn keeping(terminated_max: usize) -> Self {
+        Self { terminated_max, terminated: BTreeSet::new(), created: BTreeMap::new(), missing: BTreeMap::new() }
+    }
+
+    fn forget_ended(&mut self, key: &ObjectKey) {
+        if let Some(created) = self.created.remove(key) {
+            self.terminated.remove(&(created, key.clone()));
+        }
+    }
+
+    fn note_ended(&mut self, pod: &Object) {
+        let (key, created) = (pod.key().clone(), pod.metadata().creation_timestamp);
+        self.forget_ended(&key);
+        self.created.insert(key.clone(), created);
+        self.terminated.insert((created, key));
+    }
+
+    fn surplus(&self) -> Vec<Action> {
+        let surplus = self.terminated.len().saturating_sub(self.terminated_max);
+        self.terminated.iter().take(surplus).map(|(_, key)| force(key, None)).collect()
+    }
+}
+
+impl Controller for PodGarbageCollector {
+    fn name(&self) -> &'static str {
+        "pod-garbage-collector"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::of_latest(PODS, leftover), Watch::of(NODES, pods_of_gone_node)]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        if key.resource == NODES {
+            self.missing.remove(&*key.name);
+            return Outcome::default();
+        }
+        let Some(entry) = context.pods.pod(key) else {
+            self.forget_ended(key);
+            return Outcome::default();
+        };
+        if entry.pod.is_terminal() && !entry.is_going() {
+            self.note_ended(&entry.object);
+        } else {
+            self.forget_ended(key);
+        }
+        let node = &entry.pod.spec.node_name;
+        if node.is_empty() {
+            if !entry.is_going() {
+                return self.surplus().into();
+            }
+            // No node ends this pod, and the owner of a finalizer may wait for its last phase.
+            if !entry.pod.is_terminal() && !entry.object.metadata().finalizers.is_empty() {
+                return vec![patch(&entry.object, Some("status"), json!({"status": {"phase": "Failed"}}))].into();
+            }
+            return vec![force(key, Some(&entry.object))].into();
+        }
+        if context.view.object(&ObjectKey::new(NODES, "", node)).is_some() {
+            self.missing.remove(node);
+            return self.surplus().into();
+        }
+        let since = *self.missing.entry(node.clone()).or_insert(context.now.mono);
+        let missing = context.now.mono.saturating_since(since);
+        if missing < QUARANTINE {
+            return Outcome {
+                actions: self.surplus(),
+                requeue_after: Some(QUARANTINE.saturating_sub(missing)),
+                ..Outcome::default()
+            };
+        }
+        fail_and_force(context, entry).into()
+    }
+
+    fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
+        // The surplus has nothing to do with the pod whose reconcile found it.
+        failure.warning(object).filter(|_| failure.target == *object.key())
+    }
+
+    fn forget(&mut self, key: &ObjectKey) {
+        self.forget_ended(key);
+    }
+}
+
+/// A pod that has ended, lost its node, or terminates without one.
+fn leftover(view: &View, pod: &Object) -> Vec<ObjectKey> {
+    let is_going = pod.is_terminating();
+    let is_leftover = is_terminal(pod.attribute("status.phase"))
+        || node_key(pod).map_or(is_going, |node| view.object(&node).is_none());
+    if is_leftover { vec![pod.key().clone()] } else { Vec::new() }
+}
+
+/// The pods of a deleted node. An existing node gives its own key, which ends its quarantine.
+fn pods_of_gone_node(view: &View, node: &Object) -> Vec<ObjectKey> {
+    if view.object(node.key()).is_some() {
+        return vec![node.key().clone()];
+    }
+    let pods = view.by_attribute(&PODS, "spec.nodeName", &node.key().name);
+    pods.into_iter().flatten().map(|pod| pod.key().clone()).collect()
+}
+
+/// Deletes at once: no agent exists to end the pod gracefully.
+fn force(key: &ObjectKey, pod: Option<&Object>) -> Action {
+    let uid = pod.and_then(|pod| pod.metadata().uid.clone());
+    Action::Delete { key: key.clone(), uid, revision: None, propagation: None, grace_period: Some(0) }
+}
+
+fn fail_and_force(context: Context<'_>, entry: &PodEntry) -> Vec<Action> {
+    let mut actions = Vec::new();
+    if !entry.pod.is_terminal()
+        && let Some(value) = value_of(context.view, &entry.object)
+    {
+        let mut conditions = conditions_of(&value);
+        let message = "PodGC: node no longer exists";
+        set_condition(&mut conditions, "DisruptionTarget", "True", "DeletionByPodGC", message, context.now.wall);
+        actions.extend(patch_status(&entry.object, &value, json!({"phase": "Failed", "conditions": conditions})));
+    }
+    actions.push(force(entry.object.key(), Some(&entry.object)).after([entry.object.key().clone()]));
+    actions
+}
+
+#[cfg(test)]
+mod tests;

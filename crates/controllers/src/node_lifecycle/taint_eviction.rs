@@ -1,0 +1,119 @@
+//! Pods that do not tolerate a `NoExecute` taint of their node, or not for long, are deleted.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_api::resources::{NODES, PODS};
+use coracle_api::typed::{Node, seconds};
+use coracle_api::workload::taint::{Taint, Toleration, tolerations_of};
+use coracle_api::{Object, ObjectKey};
+use coracle_base::Timestamp;
+use coracle_store::View;
+use serde_json::json;
+
+use crate::node::NodeHealth;
+use crate::object::{conditions_of, delete, notice, patch_status, read, set_condition, value_of};
+
+use crate::{Action, Context, Controller, Outcome, Watch};
+
+/// The taint eviction controller.
+#[derive(Debug, Default)]
+pub(crate) struct TaintEvictionController {
+    /// Pods that will be deleted, to tell of it when they are not.
+    waiting: BTreeSet<ObjectKey>,
+}
+
+impl Controller for TaintEvictionController {
+    fn name(&self) -> &'static str {
+        "taint-eviction-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![Watch::of_latest(PODS, bound_pod), Watch::of(NODES, pods_of_node)]
+    }
+
+    fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
+        let Some(entry) = context.pods.pod(key) else {
+            self.waiting.remove(key);
+            return Outcome::default();
+        };
+        if entry.is_going() || entry.pod.is_terminal() {
+            self.waiting.remove(key);
+            return Outcome::default();
+        }
+        let node = read(context.view, &ObjectKey::new(NODES, "", &entry.pod.spec.node_name));
+        let taints = node.iter().flat_map(|(_, value)| Node(value).spec().taints());
+        let now = context.now.wall;
+        match deadline(&tolerations_of(&entry.object), taints, now) {
+            None if self.waiting.remove(key) => vec![event(&entry.object, "Cancelling deletion of Pod")].into(),
+            None => Outcome::default(),
+            Some(at) if at <= now => {
+                self.waiting.remove(key);
+                evict(context, &entry.object).into()
+            }
+            Some(at) => {
+                self.waiting.insert(key.clone());
+                Outcome { requeue_after: Some(at.saturating_since(now)), ..Outcome::default() }
+            }
+        }
+    }
+
+    fn forget(&mut self, key: &ObjectKey) {
+        self.waiting.remove(key);
+    }
+}
+
+/// Only pods of a node that drives pods away are of interest, and those that wait to be.
+fn bound_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
+    let drives = NodeHealth::under(view, pod).is_some_and(|node| node.evicts);
+    if drives { vec![pod.key().clone()] } else { Vec::new() }
+}
+
+/// Called for the node before and after a change, so that pods are woken when a taint comes and when it goes.
+fn pods_of_node(view: &View, node: &Object) -> Vec<ObjectKey> {
+    // The body is searched, not decoded: the state before a change is in no cache.
+    let mentions = node.body().windows(NO_EXECUTE.len()).any(|window| window == NO_EXECUTE);
+    if !mentions {
+        return Vec::new();
+    }
+    let pods = view.by_attribute(&PODS, "spec.nodeName", &node.key().name);
+    pods.into_iter().flatten().map(|pod| pod.key().clone()).collect()
+}
+
+const NO_EXECUTE: &[u8] = br#""effect":"NoExecute""#;
+
+/// The time of a pod's eviction. `None` means never, as with a toleration without seconds.
+fn deadline(tolerations: &[Toleration], taints: impl Iterator<Item = Taint>, now: Timestamp) -> Option<Timestamp> {
+    let mut earliest: Option<Timestamp> = None;
+    for taint in taints.filter(|taint| taint.effect == "NoExecute") {
+        let added = taint.time_added.unwrap_or(now);
+        let at = if taint.is_tolerated(tolerations) {
+            taint.toleration_seconds(tolerations).map(|least| added + seconds(least))
+        } else {
+            Some(now)
+        };
+        earliest = [earliest, at].into_iter().flatten().min();
+    }
+    earliest
+}
+
+fn event(pod: &Object, what: &str) -> Action {
+    let message = format!("{what} {}/{}", pod.key().namespace, pod.key().name);
+    notice(pod, "TaintManagerEviction", message)
+}
+
+fn evict(context: Context<'_>, pod: &Arc<Object>) -> Vec<Action> {
+    let mut actions = vec![event(pod, "Marking for deletion Pod")];
+    if let Some(value) = value_of(context.view, pod) {
+        let mut conditions = conditions_of(&value);
+        let message = "Taint manager: deleting due to NoExecute taint";
+        set_condition(&mut conditions, "DisruptionTarget", "True", "DeletionByTaintManager", message, context.now.wall);
+        actions.extend(patch_status(pod, &value, json!({ "conditions": conditions })));
+    }
+    // A Job's failure policy reads the condition of a deleted pod.
+    actions.push(delete(pod, None).after([pod.key().clone()]));
+    actions
+}
+
+#[cfg(test)]
+mod tests;

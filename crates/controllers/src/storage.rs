@@ -1,0 +1,5 @@
+//! The controllers of claims and volumes.
+
+pub(crate) mod ephemeral_volume;
+pub(crate) mod persistent_volume;
+pub(crate) mod volume_attributes_class;

@@ -1,0 +1,98 @@
+//! Binds claims to volumes, provisions and reclaims local volumes, and removes the protecting finalizers.
+//!
+//! A binding writes the volume first, at the revision that was read, so two claims never get one volume.
+//! The folder of a local volume is its node's business: the node holds the volume with a finalizer until the folder is gone.
+
+mod claim;
+mod provision;
+mod volume;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coracle_api::resources::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
+use coracle_api::storage::{
+    attribute, {self},
+};
+use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
+use coracle_api::{Object, ObjectKey};
+use coracle_store::View;
+
+use crate::object::{read, warning};
+use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
+
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+
+/// The controller of PersistentVolumeClaims and PersistentVolumes.
+#[derive(Debug, Default)]
+pub(crate) struct PersistentVolumeController {
+    /// The last Events of each object that waits. They are not repeated at every change of a node or a class.
+    reported: BTreeMap<ObjectKey, Vec<Action>>,
+}
+
+impl Controller for PersistentVolumeController {
+    fn name(&self) -> &'static str {
+        "persistentvolume-controller"
+    }
+
+    fn watches(&self) -> Vec<Watch> {
+        vec![
+            Watch::of(PERSISTENT_VOLUME_CLAIMS, |view, claim| {
+                let volumes =
+                    view.indexed(&PERSISTENT_VOLUMES, attribute::CLAIM, &storage::claim_attribute(claim.key()));
+                keys(volumes).chain([claim.key().clone()]).collect()
+            }),
+            Watch::of(PERSISTENT_VOLUMES, |view, volume| {
+                let mut woken = storage::claim_of(volume).map_or_else(|| claims_naming(view, ""), |claim| vec![claim]);
+                woken.extend(claims_naming(view, &volume.key().name));
+                woken.push(volume.key().clone());
+                woken
+            }),
+            Watch::of(STORAGE_CLASSES, |view, _| claims_naming(view, "")),
+            Watch::of_latest(PODS, |_, pod| storage::claims_of(pod).collect()),
+            Watch::of(NODES, |view, node| {
+                let volumes = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &node.key().name);
+                keys(volumes).chain(claims_naming(view, "")).collect()
+            }),
+        ]
+    }
+
+    fn reconcile(&mut self, Context { view, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
+        let before = self.reported.remove(key);
+        let Some((object, value)) = read(view, key) else { return Outcome::default() };
+        let actions = if key.resource == PERSISTENT_VOLUMES {
+            volume::reconcile(view, &object, PersistentVolume(&value))
+        } else {
+            claim::reconcile(view, &object, PersistentVolumeClaim(&value))
+        };
+        if !actions.is_empty() && actions.iter().all(|action| action.verb() == Verb::Event) {
+            self.reported.insert(key.clone(), actions.clone());
+        }
+        if before.as_ref() == Some(&actions) { Outcome::default() } else { actions.into() }
+    }
+
+    fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
+        let (ObjectKey { namespace, name, .. }, why) = (object.key(), &failure.status.message);
+        match failure.verb {
+            Verb::Create => {
+                let message = format!("Error creating provisioned PV object for claim {namespace}/{name}: {why}");
+                Some(warning(object, "ProvisioningFailed", message))
+            }
+            Verb::Delete => Some(warning(object, "VolumeFailedDelete", why)),
+            _ => failure.warning(object),
+        }
+    }
+}
+
+fn keys<'a>(objects: impl Iterator<Item = &'a Arc<Object>>) -> impl Iterator<Item = ObjectKey> {
+    objects.map(|object| object.key().clone())
+}
+
+/// The claims with this `spec.volumeName`; the empty name gives the unbound ones.
+fn claims_naming(view: &View, volume: &str) -> Vec<ObjectKey> {
+    keys(view.indexed(&PERSISTENT_VOLUME_CLAIMS, attribute::VOLUME, volume)).collect()
+}
+
+fn uses(pod: &Object, claim: &ObjectKey) -> bool {
+    storage::claims_of(pod).any(|key| key == *claim)
+}

@@ -1,0 +1,196 @@
+//! The leader's policy for voters. It makes the Raft group match the member list and keeps it fault tolerant.
+//!
+//! The policy is pure and returns one step at a time. The second member stays a learner, because the loss of either of two voters
+//! stops both. When the third has caught up, both become voters together. Further members are spares, which replace voters after a
+//! long silence. Every step leaves a live majority.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_base::Instant;
+use coracle_raft::{MemberId, Membership, MembershipChange, PeerStatus, Status, Suffrage};
+
+use crate::membership::members::{MemberRecord, Wants};
+
+/// How many entries a learner may be behind and count as caught up.
+const LAG_MAX: u64 = 64;
+/// The interval between checks of the group.
+pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The default number of voters.
+const VOTERS: usize = 3;
+
+/// How patient the leader is.
+#[derive(Clone, Copy, Debug)]
+pub struct AutopilotOptions {
+    /// How long a voter may be silent before a spare takes its place, unless the cluster's settings say otherwise: laptops sleep.
+    pub silent_max: Duration,
+    /// How long a learner is seen to be caught up before it becomes a voter.
+    pub stable: Duration,
+}
+
+impl Default for AutopilotOptions {
+    fn default() -> Self {
+        Self { silent_max: Duration::from_hours(24), stable: Duration::from_secs(5) }
+    }
+}
+
+/// The leader's next step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Change(MembershipChange),
+    /// This member is leaving, and transfers its leadership first.
+    TransferLead(MemberId),
+}
+
+/// A leader's observations of its peers. A new leader starts without any.
+#[derive(Debug, Default)]
+pub(crate) struct Autopilot {
+    /// Since when a member is silent, or caught up.
+    silent: BTreeMap<MemberId, Instant>,
+    caught_up: BTreeMap<MemberId, Instant>,
+}
+
+impl Autopilot {
+    /// Checks the group and returns the next step, if any.
+    pub(crate) fn look(
+        &mut self,
+        now: Instant,
+        options: &AutopilotOptions,
+        records: &[MemberRecord],
+        status: &Status,
+    ) -> Option<Step> {
+        self.note(now, status);
+        if status.membership.is_joint() {
+            return None;
+        }
+        let group = Group { autopilot: self, now, options, records, status };
+        group.leave().or_else(|| group.join()).or_else(|| group.promote()).or_else(|| group.replace())
+    }
+
+    fn note(&mut self, now: Instant, status: &Status) {
+        let keep = |since: &mut BTreeMap<MemberId, Instant>, peer: &PeerStatus, holds: bool| {
+            if holds {
+                since.entry(peer.id).or_insert(now);
+            } else {
+                since.remove(&peer.id);
+            }
+        };
+        let known: Vec<MemberId> = status.peers.iter().map(|peer| peer.id).collect();
+        self.silent.retain(|id, _| known.contains(id));
+        self.caught_up.retain(|id, _| known.contains(id));
+        for peer in &status.peers {
+            keep(&mut self.silent, peer, !peer.active);
+            keep(&mut self.caught_up, peer, peer.active && peer.lag <= LAG_MAX);
+        }
+    }
+}
+
+struct Group<'a> {
+    autopilot: &'a Autopilot,
+    now: Instant,
+    options: &'a AutopilotOptions,
+    records: &'a [MemberRecord],
+    status: &'a Status,
+}
+
+impl Group<'_> {
+    fn membership(&self) -> &Membership {
+        &self.status.membership
+    }
+
+    fn wants(&self, id: MemberId) -> Option<Wants> {
+        self.records.iter().find(|record| record.id == id).map(|record| record.wants)
+    }
+
+    fn is_awake(&self, id: MemberId) -> bool {
+        id == self.status.id || self.status.peers.iter().any(|peer| peer.id == id && peer.active)
+    }
+
+    /// Learners that could vote from now on: those that ask for it, and (`spares`) those that leave it to the cluster.
+    fn eligible(&self, spares: bool) -> Vec<MemberId> {
+        let stable = |id: &MemberId| {
+            let since = self.autopilot.caught_up.get(id);
+            since.is_some_and(|since| self.now.saturating_since(*since) >= self.options.stable)
+        };
+        let wants = |id: &MemberId| match self.wants(*id) {
+            Some(Wants::Voter) => true,
+            Some(Wants::Auto) => spares,
+            _ => false,
+        };
+        self.membership().learners.iter().copied().filter(|id| wants(id) && stable(id)).collect()
+    }
+
+    /// Members that must not get the log.
+    fn leave(&self) -> Option<Step> {
+        let membership = self.membership();
+        let id = membership.members().into_iter().find(|id| self.wants(*id).is_some_and(|wants| !wants.is_full()))?;
+        let rest: Vec<MemberId> = membership.voters.iter().copied().filter(|voter| *voter != id).collect();
+        if membership.voters.contains(&id) && !self.is_safe(&rest) {
+            return None;
+        }
+        if id == self.status.id {
+            return self.heir().map(Step::TransferLead);
+        }
+        Some(Step::Change(MembershipChange::one(id, Suffrage::Outside)))
+    }
+
+    /// The most up-to-date live voter that stays in the group.
+    fn heir(&self) -> Option<MemberId> {
+        let stays = |peer: &&PeerStatus| {
+            peer.active
+                && self.membership().voters.contains(&peer.id)
+                && !matches!(self.wants(peer.id), Some(Wants::Removed | Wants::Worker))
+        };
+        let heirs = self.status.peers.iter().filter(stays);
+        heirs.max_by_key(|peer| (peer.matched, std::cmp::Reverse(peer.id))).map(|peer| peer.id)
+    }
+
+    /// Members of the list that are not in the group yet.
+    fn join(&self) -> Option<Step> {
+        let members = self.membership().members();
+        let comes = |record: &&MemberRecord| record.wants.is_full() && !members.contains(&record.id);
+        let next = self.records.iter().find(comes)?;
+        Some(Step::Change(MembershipChange::one(next.id, Suffrage::Learner)))
+    }
+
+    fn promote(&self) -> Option<Step> {
+        let voters = self.membership().voters.len();
+        let mut chosen = self.eligible(false);
+        if voters + chosen.len() < VOTERS {
+            let spares = self.eligible(true);
+            let others: Vec<MemberId> = spares.into_iter().filter(|id| !chosen.contains(id)).collect();
+            let missing = VOTERS - voters - chosen.len();
+            if others.len() >= missing {
+                chosen.extend(others.into_iter().take(missing));
+            }
+        }
+        if chosen.is_empty() {
+            return None;
+        }
+        Some(Step::Change(MembershipChange(chosen.into_iter().map(|id| (id, Suffrage::Voter)).collect())))
+    }
+
+    /// A spare for a voter that has been silent for too long, which stays as a learner in case it comes back.
+    fn replace(&self) -> Option<Step> {
+        let silent = |id: &&MemberId| {
+            let since = self.autopilot.silent.get(id);
+            since.is_some_and(|since| self.now.saturating_since(*since) >= self.options.silent_max)
+        };
+        let membership = self.membership();
+        let dead = *membership.voters.iter().find(silent)?;
+        let spare = *self.eligible(true).first()?;
+        let mut voters: Vec<MemberId> = membership.voters.iter().copied().filter(|voter| *voter != dead).collect();
+        voters.push(spare);
+        let change = MembershipChange(BTreeMap::from([(dead, Suffrage::Learner), (spare, Suffrage::Voter)]));
+        self.is_safe(&voters).then_some(Step::Change(change))
+    }
+
+    /// Whether these voters have a live majority.
+    fn is_safe(&self, voters: &[MemberId]) -> bool {
+        let awake = voters.iter().filter(|voter| self.is_awake(**voter)).count();
+        awake > voters.len() / 2
+    }
+}
+
+#[cfg(test)]
+mod tests;

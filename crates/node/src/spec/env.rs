@@ -1,0 +1,280 @@
+//! A container's environment: references resolved, `$(NAME)` expanded, service variables added.
+//!
+//! Source of the order and the texts: the kubelet's `makeEnvironmentVariables`.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_api::typed::{Container, EnvVar, Service, ServicePort};
+use serde_json::Value;
+
+use crate::objects::{Data, Objects};
+use crate::spec::budget::Budget;
+use crate::spec::downward::Downward;
+
+/// The bytes that a variable costs beside its name and value.
+const VARIABLE_BYTES: usize = 32;
+
+/// The environment in the order in which it was defined; a later definition of a name replaces an earlier one in its place.
+#[derive(Debug)]
+pub(crate) struct Environment {
+    pairs: Vec<(String, String)>,
+    /// The index of each name in `pairs`.
+    indexes: BTreeMap<String, usize>,
+    budget: Budget,
+}
+
+impl Environment {
+    /// Resolves a container's environment. The error is the message of `CreateContainerConfigError`.
+    pub(crate) fn resolve(container: Container<'_>, objects: &Objects, downward: Downward<'_>) -> Result<Self, String> {
+        let namespace = downward.pod.namespace();
+        let links = downward.pod.spec().enable_service_links().unwrap_or(true);
+        let budget = Budget::of_container(downward.pod.containers().count());
+        let services = service_variables(objects, links.then_some(namespace), &budget)?;
+        let mut environment = Self { pairs: Vec::new(), indexes: BTreeMap::new(), budget };
+        environment.add_sources(container, objects, namespace)?;
+        // `$(NAME)` in a value refers to a variable defined earlier: in `envFrom`, above it in `env`, or by a Service.
+        for variable in container.env() {
+            let value = if variable.value_from().exists() {
+                let value = value_from(variable, container, objects, downward)?;
+                environment.budget.spend(value.as_ref().map_or(0, String::len))?;
+                value
+            } else {
+                let lookup = |name: &str| environment.value(name).or_else(|| services.get(name).map(String::as_str));
+                Some(expand(variable.value(), &environment.budget, lookup)?)
+            };
+            if let Some(value) = value {
+                environment.set(variable.name(), value);
+            }
+        }
+        for (name, value) in services {
+            if environment.value(&name).is_none() {
+                environment.set(&name, value);
+            }
+        }
+        Ok(environment)
+    }
+
+    /// The value of a variable.
+    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+        self.indexes.get(name).map(|index| self.pairs[*index].1.as_str())
+    }
+
+    /// Expands `$(NAME)` in a text, as in `command` and `args`.
+    pub(crate) fn expand(&self, text: &str) -> Result<String, String> {
+        expand(text, &self.budget, |name| self.value(name))
+    }
+
+    /// Expands `subPathExpr`, where every name must have a value: a path with a hole in it would be shared by pods that want one each.
+    pub(crate) fn expand_path(&self, text: &str) -> Result<String, String> {
+        let missing = RefCell::new(BTreeSet::new());
+        let expanded = expand(text, &self.budget, |name| {
+            let value = self.value(name).filter(|value| !value.is_empty());
+            if value.is_none() {
+                missing.borrow_mut().insert(name.to_owned());
+            }
+            value
+        })?;
+        let missing: Vec<String> = missing.into_inner().into_iter().collect();
+        if missing.is_empty() { Ok(expanded) } else { Err(format!("missing value for {}", missing.join(", "))) }
+    }
+
+    /// The pairs.
+    pub(crate) fn into_pairs(self) -> Vec<(String, String)> {
+        self.pairs
+    }
+
+    fn set(&mut self, name: &str, value: String) {
+        if let Some(index) = self.indexes.get(name) {
+            self.pairs[*index].1 = value;
+        } else {
+            self.indexes.insert(name.into(), self.pairs.len());
+            self.pairs.push((name.into(), value));
+        }
+    }
+
+    fn add_sources(&mut self, container: Container<'_>, objects: &Objects, namespace: &str) -> Result<(), String> {
+        for source in container.env_from() {
+            let prefix = source.prefix();
+            let data = if let Some(reference) = source.config_map_ref().present() {
+                let found = objects.config_map(namespace, reference.name());
+                present(found, reference.optional(), || format!("configmap {:?} not found", reference.name()))?
+            } else if let Some(reference) = source.secret_ref().present() {
+                let found = objects.secret(namespace, reference.name());
+                present(found, reference.optional(), || format!("secret {:?} not found", reference.name()))?
+            } else {
+                None
+            };
+            for (key, value) in data.into_iter().flatten() {
+                let value = String::from_utf8_lossy(value);
+                self.budget.spend(VARIABLE_BYTES + prefix.len() + key.len() + value.len())?;
+                self.set(&format!("{prefix}{key}"), value.into_owned());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The found value. A missing one is `None` if optional, and otherwise an error.
+fn present<T>(found: Option<T>, optional: Option<bool>, error: impl FnOnce() -> String) -> Result<Option<T>, String> {
+    match found {
+        None if optional != Some(true) => Err(error()),
+        found => Ok(found),
+    }
+}
+
+fn value_from(
+    variable: EnvVar<'_>,
+    container: Container<'_>,
+    objects: &Objects,
+    downward: Downward<'_>,
+) -> Result<Option<String>, String> {
+    let Some(source) = variable.value_from().present() else { return Ok(None) };
+    let namespace = downward.pod.namespace();
+    let pick = |data: Option<&Data>, key: &str| {
+        data.and_then(|data| data.get(key)).map(|value| String::from_utf8_lossy(value).into_owned())
+    };
+    if let Some(field) = source.field_ref().present() {
+        downward.field(field.field_path()).map(Some)
+    } else if let Some(field) = source.resource_field_ref().present() {
+        downward.resource(field, Some(container)).map(Some)
+    } else if let Some(reference) = source.config_map_key_ref().present() {
+        let (name, key) = (reference.name(), reference.key());
+        let data = objects.config_map(namespace, name);
+        let data = present(data, reference.optional(), || format!("configmap {name:?} not found"))?;
+        present(pick(data, key), reference.optional(), || {
+            format!("couldn't find key {key} in ConfigMap {namespace}/{name}")
+        })
+    } else if let Some(reference) = source.secret_key_ref().present() {
+        let (name, key) = (reference.name(), reference.key());
+        let data = objects.secret(namespace, name);
+        let data = present(data, reference.optional(), || format!("secret {name:?} not found"))?;
+        present(pick(data, key), reference.optional(), || {
+            format!("couldn't find key {key} in Secret {namespace}/{name}")
+        })
+    } else {
+        Err(format!("the source of variable {} is not supported", variable.name()))
+    }
+}
+
+/// The variables of Services: the API server's always, a namespace's where links are wanted.
+fn service_variables(
+    objects: &Objects,
+    namespace: Option<&str>,
+    budget: &Budget,
+) -> Result<BTreeMap<String, String>, String> {
+    let mut variables = BTreeMap::new();
+    if let Some(service) = objects.service("default", "kubernetes") {
+        add_service(&mut variables, "kubernetes", &service);
+    }
+    for (name, service) in namespace.into_iter().flat_map(|namespace| objects.services(namespace)) {
+        let mut own = BTreeMap::new();
+        add_service(&mut own, name, &service);
+        let bytes = own.iter().map(|(name, value)| VARIABLE_BYTES + name.len() + value.len()).sum();
+        budget.spend(bytes).map_err(|why| format!("{why}: set enableServiceLinks to false"))?;
+        variables.extend(own);
+    }
+    Ok(variables)
+}
+
+fn add_service(variables: &mut BTreeMap<String, String>, name: &str, service: &Value) {
+    let address = Service(service).spec().cluster_ip();
+    let ports = Service(service).spec().ports();
+    let Some(first) = ports.clone().next().filter(|_| !matches!(address, "" | "None")) else { return };
+    let upper = |text: &str| text.to_uppercase().replace('-', "_");
+    let name = upper(name);
+
+    let url = |port: ServicePort<'_>| {
+        let host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
+        format!("{}://{host}:{}", port.protocol_or_tcp().to_lowercase(), port.port())
+    };
+    variables.insert(format!("{name}_SERVICE_HOST"), address.into());
+    variables.insert(format!("{name}_SERVICE_PORT"), first.port().to_string());
+    variables.insert(format!("{name}_PORT"), url(first));
+    for port in ports {
+        if !port.name().is_empty() {
+            variables.insert(format!("{name}_SERVICE_PORT_{}", upper(port.name())), port.port().to_string());
+        }
+        let prefix = format!("{name}_PORT_{}_{}", port.port(), port.protocol_or_tcp().to_uppercase());
+        variables.insert(prefix.clone(), url(port));
+        variables.insert(format!("{prefix}_PROTO"), port.protocol_or_tcp().to_lowercase());
+        variables.insert(format!("{prefix}_PORT"), port.port().to_string());
+        variables.insert(format!("{prefix}_ADDR"), address.into());
+    }
+}
+
+/// Replaces `$(NAME)` by the value of a known name; `$$` is one `$`, and an unknown reference stays.
+fn expand<'a>(text: &str, budget: &Budget, lookup: impl Fn(&str) -> Option<&'a str>) -> Result<String, String> {
+    budget.spend(text.len())?;
+    // A search for `)` from each `$(` behind the last one would be quadratic.
+    let unclosed = text.rsplit(')').next().map_or(0, str::len);
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(at) = rest.find('$') {
+        out.push_str(&rest[..at]);
+        rest = &rest[at + 1..];
+        if let Some(after) = rest.strip_prefix('$') {
+            out.push('$');
+            rest = after;
+        } else if let Some((name, after)) =
+            rest.strip_prefix('(').filter(|inner| inner.len() > unclosed).and_then(|inner| inner.split_once(')'))
+        {
+            if let Some(value) = lookup(name) {
+                budget.spend(value.len())?;
+                out.push_str(value);
+            } else {
+                out.push_str("$(");
+                out.push_str(name);
+                out.push(')');
+            }
+            rest = after;
+        } else {
+            out.push('$');
+        }
+    }
+    out.push_str(rest);
+    Ok(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn references_expand_unless_they_are_escaped_or_unknown() {
+        let lookup = |name: &str| (name == "A").then_some("1");
+        for (text, expanded) in [
+            ("$(A)", "1"),
+            ("x$(A)y$(A)", "x1y1"),
+            ("$$(A)", "$(A)"),
+            ("$(B)", "$(B)"),
+            ("$A $", "$A $"),
+            ("$(A", "$(A"),
+            ("$$$(A)", "$1"),
+        ] {
+            assert_eq!(expand(text, &Budget::of_container(1), lookup).unwrap(), expanded, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_service_gives_the_variables_that_docker_links_gave() {
+        let service = serde_json::json!({"spec": {"clusterIP": "10.43.0.7", "ports": [
+            {"name": "http", "port": 80, "protocol": "TCP"}]}});
+        let mut variables = BTreeMap::new();
+        add_service(&mut variables, "my-web", &service);
+        let lines: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        assert_eq!(
+            lines,
+            [
+                "MY_WEB_PORT=tcp://10.43.0.7:80",
+                "MY_WEB_PORT_80_TCP=tcp://10.43.0.7:80",
+                "MY_WEB_PORT_80_TCP_ADDR=10.43.0.7",
+                "MY_WEB_PORT_80_TCP_PORT=80",
+                "MY_WEB_PORT_80_TCP_PROTO=tcp",
+                "MY_WEB_SERVICE_HOST=10.43.0.7",
+                "MY_WEB_SERVICE_PORT=80",
+                "MY_WEB_SERVICE_PORT_HTTP=80",
+            ]
+        );
+    }
+}

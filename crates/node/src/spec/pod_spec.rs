@@ -1,0 +1,326 @@
+//! A pod as its worker reads it.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use coracle_api::resources::PODS;
+use coracle_api::typed::{Container, Pod, PodSpec, PodStatus, StringMap, seconds};
+use coracle_api::workload::pod::CONTAINER_LISTS;
+use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Revision, Uid};
+use coracle_runtime::{Course, PodMetadata};
+use serde_json::Value;
+
+use crate::restart::RestartPolicy;
+
+/// `terminationGracePeriodSeconds` where a pod names none.
+const DEFAULT_GRACE: Duration = Duration::from_secs(30);
+
+/// The priority of `system-cluster-critical`.
+const CRITICAL_PRIORITY: i64 = 2_000_000_000;
+
+/// The longest Linux hostname, and the longest DNS label.
+const FQDN_MAX: usize = 64;
+const HOSTNAME_MAX: usize = 63;
+
+/// A container's role in its pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// Runs to its end before the next one.
+    Init,
+    /// An init container with `restartPolicy: Always`: runs beside the others from then on.
+    Sidecar,
+    /// One of `spec.containers`.
+    Main,
+    /// One of `spec.ephemeralContainers`, which come while the others run: it runs once, and nothing waits for it.
+    Ephemeral,
+}
+
+impl Role {
+    /// The course of a container in a pod with this policy.
+    pub(crate) fn course(self, policy: RestartPolicy) -> Course {
+        match self {
+            Self::Init => Course::Prepares,
+            Self::Sidecar | Self::Ephemeral => Course::Accompanies,
+            Self::Main if policy == RestartPolicy::Always => Course::Serves,
+            Self::Main => Course::Completes,
+        }
+    }
+
+    /// Whether it is one of `spec.initContainers`.
+    pub(crate) const fn is_init(self) -> bool {
+        matches!(self, Self::Init | Self::Sidecar)
+    }
+}
+
+/// The fields to read of a pod. Managed fields are larger than all the rest, and no node reads owners or tolerations.
+const READ: Fields = Fields::Except(&[
+    ("metadata", Fields::Except(&[("managedFields", Fields::Nothing), ("ownerReferences", Fields::Nothing)])),
+    ("spec", Fields::Except(&[("tolerations", Fields::Nothing)])),
+]);
+
+/// The annotations, which [`Metadata`] lacks.
+const ANNOTATED: (&str, Fields) = ("metadata", Fields::Only(&[("annotations", Fields::All)]));
+pub(crate) const ANNOTATIONS: Fields = Fields::Only(&[ANNOTATED]);
+/// The fields to read of a pod whose spec has not changed.
+const OUTLINE: Fields = Fields::Only(&[ANNOTATED, ("status", Fields::Only(&[("conditions", CONDITION)]))]);
+const CONDITION: Fields = Fields::Only(&[("type", Fields::All), ("status", Fields::All)]);
+
+/// A pod, decoded on demand. The decoded form is many times larger than the object, which the node shares with the store.
+#[derive(Debug)]
+pub(crate) struct PodView {
+    pub(crate) key: ObjectKey,
+    pub(crate) uid: Uid,
+    pub(crate) revision: Revision,
+    pub(crate) object: Arc<Object>,
+    /// The digest of the annotations, which outlasts the decoded form.
+    annotations: u64,
+    value: OnceLock<Value>,
+}
+
+/// The JSON of a pod, as far as a node reads it.
+pub(crate) fn value_of(pod: &Object) -> Value {
+    let mut value = pod.fields(READ);
+    value["metadata"]["resourceVersion"] = pod.revision().to_string().into();
+    value
+}
+
+/// The object of a pod's JSON; `None` when it has no uid.
+pub(crate) fn object_of(pod: Value) -> Option<Arc<Object>> {
+    let metadata = Pod(&pod).metadata();
+    if metadata.uid().is_empty() {
+        return None;
+    }
+    let key = ObjectKey::new(PODS, metadata.namespace(), metadata.name());
+    let revision = Revision::parse(metadata.resource_version()).unwrap_or_default();
+    Some(Arc::new(Object::new(key, revision, pod, Attributes::new())))
+}
+
+impl PodView {
+    /// Reads a pod; `None` when it has no uid.
+    pub(crate) fn new(object: Arc<Object>) -> Option<Self> {
+        let (key, uid, revision) = (object.key().clone(), object.metadata().uid.clone()?, object.revision());
+        let value = value_of(&object);
+        let annotations = digest(Pod(&value).metadata().annotations().json());
+        Some(Self { key, uid, revision, object, annotations, value: OnceLock::from(value) })
+    }
+
+    /// A later state of this pod, if only its status differs. The value is a pod with only the types and states of its conditions.
+    pub(crate) fn with_status_of(&self, object: &Arc<Object>) -> Option<(Self, Value)> {
+        if object.revision() < self.revision || self.metadata().generation == 0 || object.metadata() != self.metadata()
+        {
+            return None;
+        }
+        let outline = object.fields(OUTLINE);
+        if digest(Pod(&outline).metadata().annotations().json()) != self.annotations {
+            return None;
+        }
+        let pod = Self {
+            key: object.key().clone(),
+            uid: self.uid.clone(),
+            revision: object.revision(),
+            object: Arc::clone(object),
+            annotations: self.annotations,
+            value: OnceLock::new(),
+        };
+        Some((pod, outline))
+    }
+
+    /// Reads a pod from its JSON.
+    pub(crate) fn of_value(value: Value) -> Option<Self> {
+        Self::new(object_of(value)?)
+    }
+
+    pub(crate) fn spec(&self) -> PodSpec<'_> {
+        Pod(self.value()).spec()
+    }
+
+    pub(crate) fn status(&self) -> PodStatus<'_> {
+        Pod(self.value()).status()
+    }
+
+    pub(crate) fn annotations(&self) -> StringMap<'_> {
+        Pod(self.value()).metadata().annotations()
+    }
+
+    pub(crate) fn value(&self) -> &Value {
+        self.value.get_or_init(|| value_of(&self.object))
+    }
+
+    pub(crate) fn metadata(&self) -> &Metadata {
+        self.object.metadata()
+    }
+
+    /// Drops the decoded form until its next use.
+    pub(crate) fn rest(&mut self) {
+        self.value.take();
+    }
+
+    /// Whether another state of this pod has the same resources.
+    pub(crate) fn is_sized_as(&self, other: &Value) -> bool {
+        let (own, other) = (self.spec(), Pod(other).spec());
+        let mut pairs = own.init_and_main_containers().zip(other.init_and_main_containers());
+        own.resources() == other.resources() && pairs.all(|(own, other)| own.resources() == other.resources())
+    }
+
+    /// This pod with the resources of another state of it.
+    pub(crate) fn sized_as(&self, other: &Value) -> Option<Self> {
+        let mut value = Value::clone(self.value());
+        let (own, other) = (&mut value["spec"], &other["spec"]);
+        own["resources"] = other["resources"].clone();
+        for (list, _) in CONTAINER_LISTS {
+            for (index, own) in own.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten().enumerate() {
+                own["resources"] = other[list][index]["resources"].clone();
+            }
+        }
+        Self::of_value(value)
+    }
+
+    pub(crate) fn namespace(&self) -> &str {
+        &self.key.namespace
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.key.name
+    }
+
+    /// `name_namespace(uid)`, as back-off messages name a pod.
+    pub(crate) fn full_name(&self) -> String {
+        format!("{}_{}({})", self.name(), self.namespace(), self.uid)
+    }
+
+    /// Whether the parts that programs see equal those of an earlier state: labels, annotations and container resources.
+    pub(crate) fn is_told_as(&self, before: &Self) -> bool {
+        let (now, then) = (self.metadata(), before.metadata());
+        now.generation == then.generation && now.labels == then.labels && self.annotations() == before.annotations()
+    }
+
+    /// The metadata that the pod's programs may read on this node.
+    pub(crate) fn told_metadata(&self, node: &str) -> PodMetadata {
+        let annotations = self.annotations().entries().map(|(key, value)| (key.into(), value.into())).collect();
+        PodMetadata { node: node.into(), labels: self.metadata().labels.clone(), annotations }
+    }
+
+    pub(crate) fn service_account(&self) -> &str {
+        non_empty(self.spec().service_account_name()).unwrap_or("default")
+    }
+
+    /// The name that the pod's containers see as their host's.
+    ///
+    /// # Errors
+    ///
+    /// With `setHostnameAsFQDN`, when the whole name is longer than Linux lets a hostname be.
+    pub(crate) fn hostname(&self, cluster_domain: &str) -> Result<String, String> {
+        let full = self.full_hostname(cluster_domain).filter(|_| self.spec().set_hostname_as_fqdn() == Some(true));
+        let Some(full) = full else { return Ok(self.short_hostname().to_owned()) };
+        if full.len() > FQDN_MAX {
+            let length = full.len();
+            return Err(format!(
+                "failed to construct FQDN from pod hostname and cluster domain, FQDN {full} is too long \
+                 ({FQDN_MAX} characters is the max, {length} characters requested)"
+            ));
+        }
+        Ok(full)
+    }
+
+    /// The names of its own address in its hosts file: the first is the one that `hostname -f` shows.
+    pub(crate) fn host_names(&self, cluster_domain: &str) -> Vec<String> {
+        self.full_hostname(cluster_domain).into_iter().chain([self.short_hostname().to_owned()]).collect()
+    }
+
+    fn hostname_override(&self) -> Option<&str> {
+        self.spec().hostname_override().and_then(non_empty)
+    }
+
+    fn short_hostname(&self) -> &str {
+        if let Some(name) = self.hostname_override() {
+            return name;
+        }
+        let name = non_empty(self.spec().hostname()).unwrap_or(self.name());
+        let short = name.char_indices().nth(HOSTNAME_MAX).map_or(name, |(end, _)| &name[..end]);
+        short.trim_end_matches(['-', '.'])
+    }
+
+    /// The hostname below the pod's subdomain, where it has one.
+    fn full_hostname(&self, cluster_domain: &str) -> Option<String> {
+        let subdomain = non_empty(self.spec().subdomain())?;
+        let full = || format!("{}.{subdomain}.{}.svc.{cluster_domain}", self.short_hostname(), self.namespace());
+        self.hostname_override().is_none().then(full)
+    }
+
+    /// The runtime that the pod asks for: the class by name, and the handler of crun's annotations.
+    pub(crate) fn runtime(&self) -> (Option<&str>, Option<&str>) {
+        let class = self.spec().runtime_class_name().and_then(non_empty);
+        let annotations = self.annotations();
+        let variant = annotations.get("module.wasm.image/variant");
+        let by_variant = variant.filter(|variant| variant.starts_with("compat")).map(|_| "wasm");
+        (class, annotations.get("run.oci.handler").or(by_variant))
+    }
+
+    pub(crate) fn restart_policy(&self) -> RestartPolicy {
+        RestartPolicy::parse(non_empty(self.spec().restart_policy()))
+    }
+
+    /// The grace of the spec.
+    pub(crate) fn grace(&self) -> Duration {
+        self.spec().termination_grace_period_seconds().map_or(DEFAULT_GRACE, seconds)
+    }
+
+    /// The grace period of a deletion: the deletion's own, or else the spec's.
+    pub(crate) fn deletion_grace(&self) -> Duration {
+        self.metadata().deletion_grace_period_seconds.map_or_else(|| self.grace(), seconds)
+    }
+
+    /// Whether a node under pressure admits the pod, and never evicts it.
+    pub(crate) fn is_critical(&self) -> bool {
+        self.spec().priority().is_some_and(|priority| priority >= CRITICAL_PRIORITY)
+    }
+
+    /// Whether the API server has it as ended.
+    pub(crate) fn is_terminal(&self) -> bool {
+        Pod(self.value()).is_terminal()
+    }
+
+    /// Its containers with their roles, init containers first, ephemeral ones last.
+    pub(crate) fn containers(&self) -> impl Iterator<Item = (Role, Container<'_>)> {
+        let role = |init: Container<'_>| if init.is_sidecar() { Role::Sidecar } else { Role::Init };
+        let init = self.spec().init_containers().map(move |container| (role(container), container));
+        let mains = self.spec().containers().map(|container| (Role::Main, container));
+        let ephemeral = self.spec().ephemeral_containers().map(|container| (Role::Ephemeral, container));
+        init.chain(mains).chain(ephemeral)
+    }
+
+    /// `status.qosClass`: the API server's value, else worked out from the containers' resources.
+    pub(crate) fn qos_class(&self) -> &str {
+        if let Some(class) = non_empty(self.status().qos_class()) {
+            return class;
+        }
+        let mut any = false;
+        let mut guaranteed = true;
+        for (_, container) in self.containers() {
+            for name in ["cpu", "memory"] {
+                let (request, limit) =
+                    (container.resources().requests().get(name), container.resources().limits().get(name));
+                any |= request.or(limit).is_some_and(|amount| !amount.is_zero());
+                guaranteed &= limit.is_some() && request.is_none_or(|request| Some(request) == limit);
+            }
+        }
+        match (any, guaranteed) {
+            (false, _) => "BestEffort",
+            (true, true) => "Guaranteed",
+            (true, false) => "Burstable",
+        }
+    }
+}
+
+/// A digest that stands in for a value in later comparisons.
+pub(crate) fn digest(value: &Value) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// The text of a field that is set.
+pub(crate) fn non_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}

@@ -1,0 +1,69 @@
+//! The resources of a container and of its pod, and the limits that follow from both.
+//!
+//! Source: <https://kubernetes.io/docs/tasks/configure-pod-container/assign-pod-level-resources/>.
+
+use coracle_api::Quantity;
+use coracle_api::typed::{ResourceList, ResourceRequirements};
+use coracle_runtime::{Limits, SharedLimits};
+
+use serde_json::Value;
+
+use crate::NodeConfig;
+use crate::spec::pod_spec::{PodView, Role};
+use crate::spec::security;
+
+/// Two `resources` objects as the API has them, each null where it is absent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Size {
+    pub(crate) own: Value,
+    pub(crate) pod: Value,
+}
+
+impl Size {
+    /// Copies the resources of a container and of its pod's spec, or those of the statuses of both.
+    pub(crate) fn of(own: ResourceRequirements<'_>, pod: ResourceRequirements<'_>) -> Self {
+        Self { own: own.json().clone(), pod: pod.json().clone() }
+    }
+
+    /// The request and the limit of one resource. A container without a limit has its pod's.
+    pub(crate) fn range(&self, resource: &str) -> (Option<u64>, Option<u64>) {
+        let limit = limit(&self.own, resource).or_else(|| limit(&self.pod, resource));
+        (number(ResourceRequirements(&self.own).requests(), resource), limit)
+    }
+
+    pub(crate) fn limits(&self, pod: &PodView, config: &NodeConfig) -> Limits {
+        let ((cpu_request, cpu_millis), (memory_request, memory)) = (self.range("cpu"), self.range("memory"));
+        let together = pod.containers().filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar)).count().max(1);
+        let share = |resource| {
+            number(ResourceRequirements(&self.pod).requests(), resource).map(|whole| whole / together as u64)
+        };
+        let memory_request = memory_request.or_else(|| share("memory")).unwrap_or(0);
+        // A lone container's own limits are those of its pod, which spares the runtime a second account.
+        let shared = |resource| limit(&self.pod, resource).filter(|_| together > 1);
+        Limits {
+            memory,
+            memory_request,
+            cpu_millis,
+            cpu_weight: cpu_request.or_else(|| share("cpu")).or(cpu_millis).unwrap_or(0),
+            fuel: number(ResourceRequirements(&self.own).limits(), "coracle.dev/fuel"),
+            fuel_per_second: number(ResourceRequirements(&self.own).limits(), "coracle.dev/fuel-per-second"),
+            oom_score_adjust: security::oom_score_adjust(pod, memory_request, config.capacity.memory),
+            processes: config.processes_max,
+            shared: SharedLimits { memory: shared("memory"), cpu_millis: shared("cpu") },
+        }
+    }
+}
+
+/// A limit of zero is none, as in Kubernetes.
+fn limit(resources: &Value, resource: &str) -> Option<u64> {
+    number(ResourceRequirements(resources).limits(), resource).filter(|limit| *limit > 0)
+}
+
+fn number(list: ResourceList<'_>, resource: &str) -> Option<u64> {
+    u64::try_from(count(resource, list.get(resource)?)).ok()
+}
+
+/// Thousandths for `cpu`, else whole units.
+pub(crate) fn count(resource: &str, amount: Quantity) -> i64 {
+    if resource == "cpu" { amount.millis() } else { amount.units() }
+}

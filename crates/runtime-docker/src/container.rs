@@ -1,0 +1,8 @@
+//! Operations on one container: create, exec, attach, resize, logs and statistics.
+
+pub(crate) mod create;
+pub(crate) mod exec;
+pub(crate) mod logs;
+pub(crate) mod resize;
+pub(crate) mod session;
+pub(crate) mod stats;

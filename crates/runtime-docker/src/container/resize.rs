@@ -1,0 +1,67 @@
+//! Changes the limits of a running container and of its pod.
+
+use bollard::models::{ContainerUpdateBody, HostConfig};
+use bollard::query_parameters::InspectContainerOptions;
+use coracle_api::Uid;
+use coracle_runtime::{ContainerId, Limits, SharedLimits, check_memory_limit};
+
+use crate::cgroup::PodCgroup;
+use crate::container::{create, stats};
+use crate::engine::sentence;
+use crate::pod::blocking;
+use crate::shared::Shared;
+
+/// Stands for no limit: the Engine cannot take a memory limit away.
+const MEMORY_UNLIMITED: i64 = 1 << 62;
+
+/// Resizes a container. The error is a sentence for the pod's condition.
+pub(crate) async fn container(shared: &Shared, id: &ContainerId, limits: &Limits) -> Result<(), String> {
+    let name = shared.container(id).ok_or("the container is not there")?.docker;
+    let docker = shared.engine.client()?;
+    let found = docker.inspect_container(&name, None::<InspectContainerOptions>).await;
+    let old = found.map_err(|error| sentence(&error))?.host_config.unwrap_or_default();
+    let mut new = HostConfig::default();
+    create::limit(&mut new, limits);
+    let had = old.memory.filter(|bytes| *bytes > 0);
+    if new.memory.is_some_and(|bytes| bytes < had.unwrap_or(MEMORY_UNLIMITED)) {
+        let used = stats::measure(&docker, &name).await.ok_or("the container's use of memory is not known")?;
+        check_memory_limit("container", limits.memory, used.memory_bytes)?;
+    }
+    let has_parent = old.cgroup_parent.is_some_and(|parent| !parent.is_empty());
+    if limits.shared.are_set() && !has_parent {
+        return Err("the container started before its pod had limits, and gets them at its next start".into());
+    }
+    let limit_pod = || {
+        let (pod, sandbox, limits) = (id.pod.clone(), shared.sandbox(&id.pod).unwrap_or_default(), limits.shared);
+        blocking(move || if has_parent { PodCgroup::beside(&pod, &sandbox)?.limit(limits) } else { Ok(()) })
+    };
+    let memory = new.memory.or(had.and(Some(MEMORY_UNLIMITED)));
+    let update = ContainerUpdateBody {
+        memory,
+        memory_swap: memory,
+        cpu_period: new.cpu_period,
+        cpu_quota: new.cpu_quota.or(Some(-1)),
+        cpu_shares: new.cpu_shares,
+        ..ContainerUpdateBody::default()
+    };
+    // The pod grows before its container and shrinks after it.
+    limit_pod().await?;
+    docker.update_container(&name, update).await.map_err(|error| sentence(&error))?;
+    limit_pod().await
+}
+
+/// Prepares the pod's cgroup for a new container, and returns its `CgroupParent`; `None` without shared limits.
+pub(crate) async fn parent(pod: Uid, sandbox_id: String, limits: SharedLimits) -> Result<Option<String>, String> {
+    if !limits.are_set() {
+        return Ok(None);
+    }
+    blocking(move || {
+        let cgroup = PodCgroup::beside(&pod, &sandbox_id)?;
+        // A pod that holds more than its new limit keeps the old one. The resize of its other containers reports that.
+        if cgroup.check(limits).is_ok() {
+            cgroup.limit(limits)?;
+        }
+        Ok(Some(cgroup.parent()))
+    })
+    .await
+}

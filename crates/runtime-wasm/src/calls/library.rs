@@ -1,0 +1,414 @@
+//! Runs the calls of a library: a component that only exports functions.
+//!
+//! A call waits for one of the container's slots, and takes an idle instance or a new one. One task times the call, and after the first
+//! slice another runs the guest. So the timeout also holds while a host function blocks the guest's thread.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::Poll;
+use std::time::Duration;
+
+use coracle_api::annotations::calls::{
+    CallSettings, InstanceReuse, {self},
+};
+use coracle_runtime::Exit;
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tokio::time::{Instant, sleep};
+use wasmtime::component::Instance;
+use wasmtime::{AsContextMut as _, Store, Trap, WasmBacktrace};
+
+use crate::calls::error::{CallError, CallErrorKind};
+use crate::calls::exports::{Exports, Signature};
+use crate::calls::job::{CallStore, Job, Output};
+use crate::compiler::program::{Code, Linked};
+use crate::container::guest::{Guest, charge_fuel, refuel};
+use crate::container::termination::Ending;
+use crate::container::{Container, asked, exit};
+use crate::cpu::account;
+use crate::cpu::slices::{
+    Sliced, {self},
+};
+use crate::memory::MemoryExceeded;
+use crate::memory::permits::{Instances, Permit};
+use crate::shared::Shared;
+use crate::wasi::panics::{
+    Panicked, {self},
+};
+
+/// The most calls that one container runs at a time.
+const CALLS_AT_ONCE_MAX: u64 = 32;
+/// The most calls that one container has taken, running or waiting. It refuses further ones, which then try another pod.
+const CALLS_MAX: u32 = 1_024;
+/// A dynamic call counts once more for each such number of bytes in its arguments.
+const CALL_BYTES: usize = 32 << 10;
+/// The failed calls in a row that end a container.
+const FAILURES_MAX: u32 = 5;
+/// The growth in bytes at which the node renews an instance without a memory limit.
+const GROWTH_MAX: u64 = 256 << 20;
+/// How long a pool keeps an idle instance beside its last one.
+const POOLED_IDLE_MAX: Duration = Duration::from_secs(10);
+/// The least time for making the first instance. A short timeout of calls must not fail the start on a busy machine.
+const START_MIN: Duration = Duration::from_secs(30);
+
+/// What became of a call at one container.
+#[derive(Debug)]
+pub enum Attempt<T, R = ()> {
+    /// The call has ended.
+    Ended(Result<T, CallError>),
+    /// The container has not begun the call, for this reason. Another pod may take it.
+    Refused(R, String),
+}
+
+/// The calls of one container.
+pub(crate) struct Library {
+    settings: CallSettings,
+    pub(crate) exports: Arc<Exports>,
+    signature: OnceLock<Result<Signature, CallError>>,
+    /// A permit for each call that may run. The start adds them, and the end closes the semaphore.
+    slots: Semaphore,
+    /// A permit for each call that may be taken.
+    taken: Arc<Semaphore>,
+    instances: Instances,
+    /// The last one was used last.
+    idle: Mutex<Vec<Live>>,
+    has_spare: Notify,
+    /// The number of slots, among which the instances share the container's memory.
+    at_once: AtomicU64,
+    failures: AtomicU32,
+    /// A call has ended in a way that ends the container.
+    fatal: watch::Sender<Option<Exit>>,
+}
+
+impl fmt::Debug for Library {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Library").field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
+/// An instance.
+struct Live {
+    store: Arc<tokio::sync::Mutex<Store<Guest>>>,
+    instance: Instance,
+    code: Arc<Code>,
+    /// Its bytes of memory after its instantiation, and after its last call.
+    first: u64,
+    held: u64,
+    used_at: Instant,
+    /// An instance asks for its directories only once, but each later call may block on a file.
+    has_files: bool,
+    _permit: Permit,
+}
+
+/// The instance of a call: an idle one, or the permit for a new one.
+enum Start {
+    Idle(Live),
+    New(Permit),
+}
+
+/// A call took longer than its timeout.
+#[derive(Debug, thiserror::Error)]
+#[error("the call exceeded its time of {0:?}, which the annotation {name} sets", name = calls::TIMEOUT)]
+struct TimedOut(Duration);
+
+/// Marks an error of a dynamic call as the guest's.
+#[derive(Debug, thiserror::Error)]
+#[error("in the function {0}")]
+pub(crate) struct InFunction(pub(crate) String);
+
+/// The container ended during a call.
+#[derive(Debug, thiserror::Error)]
+#[error("the container was killed")]
+struct Killed;
+
+impl Library {
+    pub(crate) fn new(settings: CallSettings, exports: Arc<Exports>, shared: &Shared) -> Self {
+        Self {
+            settings,
+            exports,
+            signature: OnceLock::new(),
+            slots: Semaphore::new(0),
+            taken: Arc::new(Semaphore::new(CALLS_MAX as usize)),
+            instances: Instances::new(&shared.instances),
+            idle: Mutex::default(),
+            has_spare: Notify::new(),
+            at_once: AtomicU64::new(1),
+            failures: AtomicU32::new(0),
+            fatal: watch::Sender::new(None),
+        }
+    }
+
+    pub(crate) fn signature(&self) -> Result<Signature, CallError> {
+        self.signature.get_or_init(|| self.exports.signature()).clone()
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Live>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn instance(&self) -> Option<Start> {
+        let idle = self.idle().pop();
+        match idle {
+            Some(live) => Some(Start::Idle(live)),
+            None => self.instances.acquire().await.map(Start::New),
+        }
+    }
+
+    /// Drops the spare instances of a pool when they have been idle. It sets no timer while there is none.
+    async fn shrink(&self) -> Exit {
+        loop {
+            self.has_spare.notified().await;
+            while self.idle().len() > 1 {
+                sleep(POOLED_IDLE_MAX).await;
+                let mut idle = self.idle();
+                let unused = idle.iter().take_while(|live| live.used_at.elapsed() >= POOLED_IDLE_MAX).count();
+                let spare = unused.min(idle.len().saturating_sub(1));
+                idle.drain(..spare);
+            }
+        }
+    }
+
+    /// Keeps an instance for the next call, unless it has used up half of the room that it had at first.
+    fn keep(&self, container: &Container, live: Option<Live>) {
+        let Some(mut live) = live else { return };
+        let share = container.account.memory.limit().map(|limit| limit / self.at_once.load(Ordering::Relaxed));
+        let bound = self.settings.memory.into_iter().chain(share).min();
+        let room = bound.map_or(GROWTH_MAX, |bound| bound.saturating_sub(live.first) / 2);
+        let is_worn = live.held.saturating_sub(live.first) > room;
+        match self.settings.reuse {
+            InstanceReuse::PerCall => return,
+            // A pool moves on to optimised code.
+            InstanceReuse::Pooled if is_worn || !Arc::ptr_eq(&live.code, &container.program.code()) => return,
+            InstanceReuse::Shared if is_worn => {
+                let line =
+                    format!("the shared instance has grown to {} bytes; the next call gets a new one", live.held);
+                return container.environment.platform.log.line(&line);
+            }
+            InstanceReuse::Pooled | InstanceReuse::Shared => {}
+        }
+        live.used_at = Instant::now();
+        let mut idle = self.idle();
+        idle.push(live);
+        if idle.len() == 2 {
+            self.has_spare.notify_one();
+        }
+    }
+
+    /// Describes a failed call to its caller and in the log, and decides whether the container ends.
+    fn failed(&self, container: &Container, error: &wasmtime::Error) -> CallError {
+        if error.is::<Killed>() {
+            return CallError::unknown(Killed);
+        }
+        let memory = match (MemoryExceeded::of(error), self.settings.memory) {
+            (Some(MemoryExceeded::Heap), Some(limit)) => Some(MemoryExceeded::Call { limit }),
+            (cause, _) => cause,
+        };
+        let is_out_of_fuel = error.downcast_ref() == Some(&Trap::OutOfFuel) || error.is::<account::FuelExhausted>();
+        let kind = match memory {
+            Some(_) => CallErrorKind::OutOfMemory,
+            None if is_out_of_fuel => CallErrorKind::OutOfFuel,
+            None if error.is::<TimedOut>() => CallErrorKind::Timeout,
+            None if error.is::<Trap>() || error.is::<WasmBacktrace>() || error.is::<Panicked>() => CallErrorKind::Trap,
+            // wasmtime has no public type for this error.
+            None if error.root_cause().to_string().starts_with("too much data") => CallErrorKind::ResultTooLarge,
+            None if error.is::<InFunction>() => CallErrorKind::Trap,
+            None => CallErrorKind::Invalid,
+        };
+        let is_trap = !matches!(kind, CallErrorKind::Invalid | CallErrorKind::ResultTooLarge);
+        // The cause comes first, because the bound may cut a long backtrace.
+        let outer = error.chain().take(error.chain().count() - 1).map(|context| format!("\n{context}"));
+        let message = exit::bounded(&std::iter::once(error.root_cause().to_string()).chain(outer).collect::<String>());
+        container.environment.platform.log.line(&format!("a call failed: {message}"));
+        if is_trap {
+            container.report_trap(error);
+        }
+        let fatal = match (memory, container.account.charge_fuel(0)) {
+            (Some(cause), _) if !matches!(cause, MemoryExceeded::Call { .. }) => Some(exit::out_of_memory(cause)),
+            (_, Err(exhausted)) => exit::over_a_limit(&exhausted.into()),
+            _ if is_trap && self.failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX => {
+                Some(exit::trapped(&format!("{FAILURES_MAX} calls in a row failed: {}", error.root_cause())))
+            }
+            _ => None,
+        };
+        if fatal.is_some() {
+            self.slots.close();
+            self.fatal.send_modify(|first| *first = first.take().or(fatal));
+        }
+        CallError::new(kind, message)
+    }
+}
+
+/// Makes the first instance, and takes calls until the container is asked to end or a call ends it.
+pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>, library: &Library) -> Exit {
+    let platform = &container.environment.platform;
+    let start = platform.unready_during(async {
+        let start = library.instance().await.ok_or(Killed)?;
+        run(shared, container, start, None, library.settings.timeout.max(START_MIN)).await
+    });
+    let serving = async {
+        let live = match start.await {
+            Ok((live, _)) => live,
+            Err(error) if error.is::<Killed>() => return exit::killed(),
+            Err(error) => {
+                platform.log.line(&format!("cannot instantiate the component: {}", exit::explanation(&error)));
+                return exit::of(&Err(error));
+            }
+        };
+        // The instances of concurrent calls must fit into the container's limit together, with room to grow.
+        let each = library.settings.memory.or(live.as_ref().map(|live| 2 * live.first)).unwrap_or(1).max(1);
+        let fitting = container.account.memory.limit().map_or(u64::MAX, |limit| limit / each);
+        let most = if library.settings.reuse == InstanceReuse::Shared { 1 } else { CALLS_AT_ONCE_MAX };
+        library.at_once.store(fitting.clamp(1, most), Ordering::Relaxed);
+        library.keep(container, live);
+        library.slots.add_permits(fitting.clamp(1, most) as usize);
+        library.shrink().await
+    };
+    let mut fatal = library.fatal.subscribe();
+    let mut exit = tokio::select! {
+        biased;
+        ending = asked(container, Ending::Interrupt) => if ending == Ending::Kill { exit::killed() } else { exit::code(0) },
+        _ = fatal.wait_for(Option::is_some) => exit::code(0),
+        exit = serving => exit,
+    };
+    // Waiting calls go to other pods, and running ones end within their time or with the kill.
+    library.slots.close();
+    let _ = library.taken.acquire_many(CALLS_MAX).await;
+    library.idle().clear();
+    if *platform.ending.borrow() == Ending::Kill {
+        exit = exit::killed();
+    }
+    library.fatal.borrow().clone().unwrap_or(exit)
+}
+
+/// Begins a call. Dropping the future withdraws a waiting call; a running one goes on to its end.
+pub(crate) fn call(
+    shared: &Arc<Shared>,
+    container: Arc<Container>,
+    job: Job,
+    bytes: usize,
+) -> impl Future<Output = Attempt<Output, Job>> + use<> {
+    let (mut reply, attempt) = oneshot::channel();
+    let (own, weight) = (Arc::clone(shared), u32::try_from(1 + bytes / CALL_BYTES).unwrap_or(u32::MAX));
+    match container.library.as_ref().and_then(|library| Arc::clone(&library.taken).try_acquire_many_owned(weight).ok())
+    {
+        None => drop(reply.send(Attempt::Refused(job, "the container has too many calls, or ends".into()))),
+        Some(taken) => drop(shared.services.spawn(async move {
+            let (_taken, Some(library)) = (taken, &container.library) else { return };
+            let timeout = library.settings.timeout;
+            let ready = async { Some((library.slots.acquire().await.ok()?, library.instance().await?)) };
+            let ready = tokio::select! {
+                biased;
+                () = reply.closed() => return,
+                ready = ready => ready.ok_or_else(|| "the container ends".to_owned()),
+                () = sleep(timeout) => Err(format!("the container had no free instance for {timeout:?}")),
+            };
+            container.account.requests.fetch_add(ready.is_ok().into(), Ordering::Relaxed);
+            let attempt = match ready {
+                Err(why) => Attempt::Refused(job, why),
+                Ok((_slot, start)) => Attempt::Ended(match run(&own, &container, start, Some(job), timeout).await {
+                    Ok((live, output)) => {
+                        library.failures.store(0, Ordering::Relaxed);
+                        library.keep(&container, live);
+                        Ok(output)
+                    }
+                    Err(error) => Err(library.failed(&container, &error)),
+                }),
+            };
+            drop(reply.send(attempt));
+        })),
+    }
+    async { attempt.await.unwrap_or_else(|_| Attempt::Ended(Err(CallError::unknown("the pod's node has stopped")))) }
+}
+
+/// Aborts the guest's task when its call is over.
+struct Running<T>(tokio::task::JoinHandle<T>);
+
+impl<T> Drop for Running<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Runs a job within its time. After an error the instance is gone, because wasmtime locks a store in which anything has trapped.
+async fn run(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    start: Start,
+    job: Option<Job>,
+    timeout: Duration,
+) -> wasmtime::Result<(Option<Live>, Output)> {
+    let guest = panics::caught(enter(Arc::clone(shared), Arc::clone(container), start, job));
+    let mut guest = Sliced::new(guest, Arc::clone(&container.account), shared.slicing.clone());
+    // Most calls end in their first slice, and so need no timer. A guest that may block its thread needs the timer from the start.
+    if !container.account.may_block
+        && let Poll::Ready(ended) = poll_fn(|cx| Poll::Ready(Pin::new(&mut guest).poll(cx))).await
+    {
+        return ended;
+    }
+    let mut task = Running(shared.services.spawn(guest));
+    tokio::select! {
+        biased;
+        ended = &mut task.0 => ended.map_err(|_| Killed)?,
+        () = sleep(timeout) => Err(TimedOut(timeout).into()),
+        _ = asked(container, Ending::Kill) => Err(container.account.memory.killed().map_or_else(|| Killed.into(), Into::into)),
+    }
+}
+
+/// Runs a job in an instance, which it makes if need be. Returns the instance unless the closure has kept its store.
+async fn enter(
+    shared: Arc<Shared>,
+    container: Arc<Container>,
+    start: Start,
+    job: Option<Job>,
+) -> wasmtime::Result<(Option<Live>, Output)> {
+    let settings = container.library.as_ref().map(|library| library.settings).unwrap_or_default();
+    let mut live = match start {
+        Start::Idle(live) => live,
+        // Boxed, so that a call with an idle instance has no room for a store.
+        Start::New(permit) => Box::pin(instantiate(&shared, &container, settings, permit)).await?,
+    };
+    let Some(Job(closure)) = job else { return Ok((Some(live), Box::new(()))) };
+    if live.has_files {
+        slices::has_files().await;
+    }
+    let mut store = Arc::clone(&live.store).lock_owned().await;
+    refuel(&mut store, settings.fuel)?;
+    let ended = closure(CallStore(store), live.instance).await;
+    let Ok(mut store) = Arc::clone(&live.store).try_lock_owned() else { return Ok((None, ended?)) };
+    // If this exhausts the container's fuel, the next call finds out.
+    let _ = charge_fuel(store.as_context_mut());
+    (live.held, live.has_files) = (store.data().memory.0.held(), slices::may_block());
+    Ok((Some(live), ended?))
+}
+
+async fn instantiate(
+    shared: &Shared,
+    container: &Container,
+    settings: CallSettings,
+    permit: Permit,
+) -> wasmtime::Result<Live> {
+    let code = container.program.code();
+    let Ok(Linked::Library(pre)) = &code.linked else { wasmtime::bail!("the program is no library") };
+    let mut store = container.store(&code, shared)?;
+    if let Some(limit) = settings.memory {
+        store.data_mut().memory.0.limit_to(limit);
+        store.set_hostcall_fuel(store.hostcall_fuel().min(usize::try_from(limit).unwrap_or(usize::MAX)));
+    }
+    refuel(&mut store, settings.fuel)?;
+    let instance = pre.instantiate_async(&mut store).await?;
+    charge_fuel(store.as_context_mut())?;
+    let first = store.data().memory.0.held();
+    let store = Arc::new(tokio::sync::Mutex::new(store));
+    Ok(Live {
+        store,
+        instance,
+        code,
+        first,
+        held: first,
+        used_at: Instant::now(),
+        has_files: slices::may_block(),
+        _permit: permit,
+    })
+}

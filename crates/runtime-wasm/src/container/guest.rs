@@ -1,0 +1,188 @@
+//! The state of one guest instance.
+
+pub(crate) mod environment;
+
+use std::any::{Any, TypeId};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use wasmtime::{Store, StoreContextMut};
+use wasmtime_wasi::p1::WasiP1Ctx;
+use wasmtime_wasi::{WasiCtxView, WasiView};
+use wasmtime_wasi_http::p2::body::{HostOutgoingBody, StreamContext};
+use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
+
+use crate::calls::value::Forwarded;
+use crate::container::platform::ContainerHandle;
+use crate::cpu::account::Account;
+use crate::memory::limiter::Limiter;
+use crate::wasi::environment::Surroundings;
+use crate::wasi::filesystem::changes::Metered;
+use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
+use crate::wasi::sockets::wasi1::Descriptors;
+use crate::wasi::sockets::{GuestNetwork, Sockets};
+
+/// The data of each store: the `T` of wasmtime's `Store<T>` and `Linker<T>`. Host functions reach their state through a getter.
+pub struct Guest(Kind);
+
+#[expect(clippy::large_enum_variant, reason = "nearly all stores are those of pods")]
+enum Kind {
+    Pod(PodGuest),
+    /// The instance of a stub, with the channel for its one call.
+    Stub(Option<oneshot::Sender<Forwarded>>),
+}
+
+/// Why the host functions of pods never get a stub.
+const ONLY_PODS: &str = "a stub imports only its own functions";
+
+#[doc(hidden)]
+impl Deref for Guest {
+    type Target = PodGuest;
+
+    fn deref(&self) -> &PodGuest {
+        let Kind::Pod(guest) = &self.0 else { unreachable!("{ONLY_PODS}") };
+        guest
+    }
+}
+
+#[doc(hidden)]
+impl DerefMut for Guest {
+    fn deref_mut(&mut self) -> &mut PodGuest {
+        let Kind::Pod(guest) = &mut self.0 else { unreachable!("{ONLY_PODS}") };
+        guest
+    }
+}
+
+/// The state of one interface in one container.
+pub(crate) struct State(TypeId, Box<dyn Any + Send + Sync>);
+
+impl State {
+    pub(crate) fn new<S: Send + Sync + 'static>(state: S) -> Self {
+        Self(TypeId::of::<S>(), Box::new(Arc::new(state)))
+    }
+}
+
+/// The states of the interfaces that a container imports.
+pub(crate) struct States {
+    pub(crate) container: ContainerHandle,
+    pub(crate) all: Vec<State>,
+}
+
+impl States {
+    pub(crate) fn of<S: 'static>(&self) -> Option<&Arc<S>> {
+        self.all.iter().find(|state| state.0 == TypeId::of::<S>())?.1.downcast_ref()
+    }
+}
+
+impl fmt::Debug for States {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("States").field("container", &self.container).finish_non_exhaustive()
+    }
+}
+
+/// The state of an instance in a pod.
+#[expect(missing_debug_implementations, reason = "other crates cannot name it")]
+pub struct PodGuest {
+    /// WASI 0.1's context, which carries that of 0.2.
+    pub(crate) wasi: WasiP1Ctx,
+    http: WasiHttpCtx,
+    pub(crate) surroundings: Arc<Surroundings>,
+    pub(crate) network: GuestNetwork,
+    /// The sockets of a core module.
+    pub(crate) descriptors: Descriptors,
+    /// The files and directories of a core module.
+    pub(crate) module_files: ModuleFiles,
+    /// The meters of a component's descriptors, by their index in the table. An entry stays until a new descriptor has its index.
+    pub(crate) meters: BTreeMap<u32, Metered>,
+    pub(crate) memory: Limiter,
+    /// `None`: the program imports only WASI's core.
+    pub(crate) states: Option<Arc<States>>,
+    account: Arc<Account>,
+    /// The remaining fuel at the last check.
+    fuel: u64,
+}
+
+impl fmt::Debug for Guest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Guest").field("is_stub", &self.is_stub()).finish_non_exhaustive()
+    }
+}
+
+impl WasiView for Guest {
+    fn ctx(&mut self) -> WasiCtxView<'_> {
+        self.wasi.ctx()
+    }
+}
+
+impl WasiHttpView for Guest {
+    fn http(&mut self) -> WasiHttpCtxView<'_> {
+        let PodGuest { wasi, network, http, .. } = &mut **self;
+        WasiHttpCtxView { hooks: network, table: wasi.ctx().table, ctx: http }
+    }
+}
+
+impl Guest {
+    pub(crate) fn stub(forward: oneshot::Sender<Forwarded>) -> Self {
+        Self(Kind::Stub(Some(forward)))
+    }
+
+    pub(crate) fn is_stub(&self) -> bool {
+        matches!(self.0, Kind::Stub(_))
+    }
+
+    /// The channel of a stub, for its first call.
+    pub(crate) fn take_forward(&mut self) -> Option<oneshot::Sender<Forwarded>> {
+        if let Kind::Stub(forward) = &mut self.0 { forward.take() } else { None }
+    }
+
+    /// Aborts the unfinished HTTP bodies of WASI 0.2. If they were only dropped with the store, wasmtime would end them as complete.
+    pub(crate) fn abort_bodies(&mut self) {
+        for body in self.wasi.ctx().table.iter_mut().filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>()) {
+            let (unused, _) = HostOutgoingBody::new(StreamContext::Response, None, 1, 1);
+            std::mem::replace(body, unused).abort();
+        }
+    }
+
+    /// Its sockets, on the network of its pod.
+    pub(crate) fn sockets(&mut self) -> Sockets<'_> {
+        let PodGuest { wasi, network, .. } = &mut **self;
+        Sockets { net: network, table: wasi.ctx().table }
+    }
+}
+
+/// Charges the instructions since the last look. Running code keeps its count in a register; this reading is only as
+/// exact as the account's interval.
+pub(crate) fn charge_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::Result<()> {
+    if !context.data().account.has_tank() {
+        return Ok(());
+    }
+    let left = context.get_fuel()?;
+    let guest = context.data_mut();
+    let used = guest.fuel.saturating_sub(left);
+    guest.fuel = left;
+    guest.account.charge_fuel(used).map_err(wasmtime::Error::new)?;
+    Ok(())
+}
+
+/// Gives an instance the container's remaining fuel, or `most` if that is less. The instance has charged what it has used.
+pub(crate) fn refuel(store: &mut Store<Guest>, most: Option<u64>) -> wasmtime::Result<()> {
+    if store.data().account.has_tank() {
+        let tank = store.data().account.charge_fuel(0)?.min(most.unwrap_or(u64::MAX));
+        store.set_fuel(tank)?;
+        store.data_mut().fuel = tank;
+    }
+    Ok(())
+}
+
+/// Charges the instructions of an instance's end.
+pub(crate) fn charge_last_fuel(store: &Store<Guest>) {
+    let guest = store.data();
+    if guest.account.has_tank() {
+        let left = store.get_fuel().unwrap_or_default();
+        // If this exhausts the container's fuel, the next instance finds out.
+        let _ = guest.account.charge_fuel(guest.fuel.saturating_sub(left));
+    }
+}

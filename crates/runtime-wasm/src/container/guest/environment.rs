@@ -1,0 +1,142 @@
+//! The creation of a guest instance from the environment of its container.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use coracle_runtime::{ContainerId, LogStream};
+use wasmtime::{Store, UpdateDeadline};
+use wasmtime_wasi::p1::WasiP1Ctx;
+use wasmtime_wasi::{WasiCtx, WasiCtxBuilder, WasiView};
+use wasmtime_wasi_http::WasiHttpCtx;
+
+use super::{Guest, Kind, PodGuest, States, charge_fuel, refuel};
+use crate::compiler::program::Code;
+use crate::container::platform::Platform;
+use crate::cpu::account::Account;
+use crate::cpu::slices;
+use crate::memory::InstanceMemory;
+use crate::memory::limiter::Limiter;
+use crate::network::flow::{GuestIn, GuestOut};
+use crate::open_files::OpenFiles;
+use crate::shared::Shared;
+use crate::wasi::environment::Surroundings;
+use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
+use crate::wasi::sockets::GuestNetwork;
+use crate::wasi::sockets::wasi1::Descriptors;
+use crate::wasi::stdio::{Log, Outputs};
+
+/// The most handles of an instance: open files, sockets and their streams, tasks that wait. Their host memory, a few megabytes at most, does not
+/// count as the guest's.
+const HANDLES_MAX: usize = 4_096;
+
+/// The initial environment of every instance of a container.
+#[derive(Clone, Debug)]
+pub(crate) struct Environment {
+    pub(crate) id: ContainerId,
+    pub(crate) surroundings: Arc<Surroundings>,
+    pub(crate) stdio: Stdio,
+    /// The outputs to attached clients.
+    pub(crate) outputs: Arc<Outputs>,
+    pub(crate) platform: Arc<Platform>,
+    /// The states of the imported interfaces, until the container has ended.
+    pub(crate) states: Option<Weak<States>>,
+}
+
+/// Where an instance's standard streams go.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Stdio {
+    /// Outputs to the container's log; the input is at its end, as `stdin: false` has it.
+    #[default]
+    Log,
+    /// The same, with an input that attached clients write.
+    Open(GuestIn),
+    /// To and from a client.
+    Streams { stdin: GuestIn, stdout: GuestOut, stderr: GuestOut },
+}
+
+impl Environment {
+    fn context(&self, code: &Code, files: &OpenFiles, shared: &Shared) -> wasmtime::Result<(WasiP1Ctx, ModuleFiles)> {
+        let mut builder: WasiCtxBuilder = WasiCtx::builder();
+        match &self.stdio {
+            Stdio::Log | Stdio::Open(_) => {
+                let log =
+                    |stream| Log::new(Arc::clone(&shared.host), self.id.clone(), stream, Arc::clone(&self.outputs));
+                builder.stdout(log(LogStream::Stdout)).stderr(log(LogStream::Stderr));
+                if let Stdio::Open(stdin) = &self.stdio {
+                    builder.stdin(stdin.clone());
+                }
+            }
+            Stdio::Streams { stdin, stdout, stderr } => {
+                builder.stdin(stdin.clone()).stdout(stdout.clone()).stderr(stderr.clone());
+            }
+        }
+        // A component that has files runs where it may wait for them. A module would wait for the time in the same way.
+        builder.allow_blocking_current_thread(!code.is_module());
+        // The operating system's network is out of reach.
+        builder.allow_tcp(false).allow_udp(false).allow_ip_name_lookup(false);
+        if let Some(inline) = &shared.inline {
+            inline.furnish(&mut builder);
+        }
+        let (mut wasi, module_files) = if code.is_module() {
+            self.surroundings.furnish(builder, files)?
+        } else {
+            (builder.build_p1(), ModuleFiles::default())
+        };
+        wasi.ctx().table.set_max_capacity(HANDLES_MAX);
+        Ok((wasi, module_files))
+    }
+
+    /// A store for a new instance, bound to the container's account.
+    pub(crate) fn store(&self, code: &Code, account: &Arc<Account>, shared: &Shared) -> wasmtime::Result<Store<Guest>> {
+        let host = &shared.host;
+        let uid = self.id.pod.clone();
+        let pod = shared.network.pod(&uid).ok_or_else(|| wasmtime::Error::msg("the pod has no sandbox"))?;
+        let (wasi, module_files) = self.context(code, &pod.files, shared)?;
+        let network = GuestNetwork {
+            network: Arc::clone(&shared.network),
+            host: Arc::clone(host),
+            io: shared.io.clone(),
+            uid,
+            pod,
+            memory: Arc::clone(&account.memory),
+            platform: Arc::clone(&self.platform),
+        };
+        let states = self
+            .states
+            .as_ref()
+            .map(|states| states.upgrade().ok_or_else(|| wasmtime::Error::msg("the container has ended")));
+        let guest = PodGuest {
+            states: states.transpose()?,
+            wasi,
+            http: WasiHttpCtx::new(),
+            surroundings: Arc::clone(&self.surroundings),
+            network,
+            descriptors: Descriptors::default(),
+            module_files,
+            meters: BTreeMap::new(),
+            memory: Limiter(InstanceMemory::new(Arc::clone(&account.memory))),
+            account: Arc::clone(account),
+            fuel: 0,
+        };
+        let mut store = Store::new(&code.flavor.engine, Guest(Kind::Pod(guest)));
+        store.limiter_async(|guest| &mut guest.memory);
+        store.set_max_component_handles(HANDLES_MAX);
+        if let Some(tasks) = store.concurrent_resource_table() {
+            tasks.set_max_capacity(HANDLES_MAX);
+        }
+        if let Some(limit) = account.memory.limit() {
+            // The host copies a call's arguments. This limit keeps a guest from multiplying its memory by naming the same bytes repeatedly.
+            store.set_hostcall_fuel(store.hostcall_fuel().min(usize::try_from(limit).unwrap_or(usize::MAX)));
+        }
+        if account.has_tank() {
+            store.fuel_async_yield_interval(Some(account.fuel_interval))?;
+        }
+        refuel(&mut store, None)?;
+        store.set_epoch_deadline(1);
+        store.epoch_deadline_callback(move |context| {
+            charge_fuel(context)?;
+            Ok(if slices::is_over() { UpdateDeadline::Yield(1) } else { UpdateDeadline::Continue(1) })
+        });
+        Ok(store)
+    }
+}

@@ -1,0 +1,212 @@
+//! The limits and usage of one container: CPU time, memory, instructions.
+//!
+//! Every instance of a container (one for a command, one a request for a service) draws on the same account.
+
+mod bucket;
+mod quota;
+
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use coracle_runtime::{Limits, Usage};
+
+use self::bucket::Bucket;
+use self::quota::Quota;
+use crate::cpu::priority;
+use crate::cpu::slices::Slicing;
+use crate::cpu::virtual_core::{SLICE_FUEL_MAX, core_time};
+use crate::memory::{MemoryAccount, NodeMemory, PodMemory};
+
+/// The period over which CPU and fuel quotas are kept. It is short enough that a limited service answers evenly, and
+/// long enough that an epoch tick is a small part of it.
+const PERIOD: Duration = Duration::from_millis(50);
+/// Instructions after which a guest's count is brought up to date, where no rate asks for more often.
+const FUEL_INTERVAL_MAX: u64 = 10_000_000;
+/// The least: below it a guest would do little but count.
+const FUEL_INTERVAL_MIN: u64 = 10_000;
+/// Nanoseconds of CPU a second in a thousandth of a core.
+const NANOS_A_MILLI: u64 = 1_000_000;
+/// The least time between two reports of a container's traps. A node records a pod's Events at this rate in the long run, so more
+/// reports would displace the pod's other Events.
+const TRAP_REPORT_INTERVAL: Duration = Duration::from_mins(5);
+
+/// The limits that the containers of one pod share.
+#[derive(Debug, Default)]
+pub(crate) struct PodAccount {
+    cpu: Arc<Quota>,
+    memory: Arc<PodMemory>,
+}
+
+/// The account of one container.
+#[derive(Debug)]
+pub(crate) struct Account {
+    cpu_nanos: AtomicU64,
+    cpu: Quota,
+    pod_cpu: Arc<Quota>,
+    pub(crate) memory: Arc<MemoryAccount>,
+    /// Whether the container asks for instructions to be counted.
+    pub(crate) metered: bool,
+    /// Whether its guests call functions of the host program, which may block their thread.
+    pub(crate) may_block: bool,
+    /// Whether its time slices are counts of instructions.
+    by_fuel: bool,
+    /// Instructions after which an instance's count is brought up to date: a part of a period's, where there is a rate.
+    pub(crate) fuel_interval: u64,
+    fuel_used: AtomicU64,
+    fuel_total: Option<u64>,
+    fuel: Option<Mutex<Bucket>>,
+    /// Of the threads that its instances spin on.
+    pub(crate) niceness: AtomicI32,
+    /// What its container asks for, in thousandths of a core.
+    pub(crate) weight: AtomicU64,
+    pub(crate) requests: AtomicU64,
+    traps: AtomicU64,
+    /// When the node was last told of a trap.
+    trap_reported_at: Mutex<Option<Instant>>,
+}
+
+impl Account {
+    pub(crate) fn new(limits: &Limits, pod: &PodAccount, node: &Arc<NodeMemory>, slicing: &Slicing) -> Self {
+        let now = slicing.now();
+        let by_fuel = slicing.is_by_fuel();
+        let bucket = |per_second| Mutex::new(Bucket::new(per_second, PERIOD, now));
+        let often = (limits.fuel_per_second.unwrap_or(u64::MAX) / 200).clamp(FUEL_INTERVAL_MIN, FUEL_INTERVAL_MAX);
+        let account = Self {
+            cpu_nanos: AtomicU64::new(0),
+            cpu: Quota::default(),
+            pod_cpu: Arc::clone(&pod.cpu),
+            memory: Arc::new(MemoryAccount::in_pod(limits, Arc::clone(&pod.memory), Arc::clone(node))),
+            metered: limits.fuel.is_some() || limits.fuel_per_second.is_some(),
+            may_block: false,
+            by_fuel,
+            fuel_interval: if by_fuel { SLICE_FUEL_MAX } else { often },
+            fuel_used: AtomicU64::new(0),
+            fuel_total: limits.fuel,
+            fuel: limits.fuel_per_second.map(|per_second| bucket(per_second.max(1))),
+            niceness: AtomicI32::default(),
+            weight: AtomicU64::default(),
+            requests: AtomicU64::default(),
+            traps: AtomicU64::default(),
+            trap_reported_at: Mutex::default(),
+        };
+        account.set_cpu(limits, now);
+        account
+    }
+
+    /// Counts an instance that failed in a request or a call. Returns whether the node should be told of this one.
+    pub(crate) fn count_trap(&self, now: Instant) -> bool {
+        self.traps.fetch_add(1, Ordering::Relaxed);
+        let mut reported_at = self.trap_reported_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = reported_at.is_none_or(|at| now.saturating_duration_since(at) >= TRAP_REPORT_INTERVAL);
+        if is_due {
+            *reported_at = Some(now);
+        }
+        is_due
+    }
+
+    /// Changes the CPU and memory of the container and its pod. A memory limit below the use is refused, and changes nothing.
+    pub(crate) fn resize(&self, limits: &Limits, now: Instant) -> Result<(), String> {
+        self.memory.resize(limits)?;
+        self.set_cpu(limits, now);
+        Ok(())
+    }
+
+    fn set_cpu(&self, limits: &Limits, now: Instant) {
+        self.cpu.set(limits.cpu_millis, now);
+        self.pod_cpu.set(limits.shared.cpu_millis, now);
+        self.niceness.store(priority::while_spinning(limits.cpu_weight), Ordering::Relaxed);
+        self.weight.store(priority::weight(limits.cpu_weight), Ordering::Relaxed);
+    }
+
+    fn buckets(&self) -> impl Iterator<Item = &Mutex<Bucket>> {
+        [self.cpu.bucket(), self.pod_cpu.bucket(), self.fuel.as_ref()].into_iter().flatten()
+    }
+
+    /// Whether its instances ever have to pause.
+    pub(crate) fn has_quota(&self) -> bool {
+        self.buckets().next().is_some()
+    }
+
+    /// How long the container's instances have to pause before they may run on; `None`: they may run.
+    pub(crate) fn pause(&self, now: Instant) -> Option<Duration> {
+        self.buckets().filter_map(|bucket| bucket.lock().unwrap_or_else(PoisonError::into_inner).pause(now)).max()
+    }
+
+    /// Charges CPU time.
+    pub(crate) fn charge_cpu(&self, nanos: u64) {
+        self.cpu_nanos.fetch_add(nanos, Ordering::Relaxed);
+        spend(self.cpu.bucket(), nanos);
+        spend(self.pod_cpu.bucket(), nanos);
+    }
+
+    /// Whether its instances have a tank.
+    pub(crate) fn has_tank(&self) -> bool {
+        self.metered || self.by_fuel
+    }
+
+    /// A whole slice of instructions was used: the time that it takes.
+    pub(crate) fn charge_slice(&self) -> Duration {
+        let took = core_time(self.fuel_interval);
+        self.charge_cpu(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+        spend(self.fuel.as_ref(), self.fuel_interval);
+        took
+    }
+
+    /// Charges instructions; answers how many are left for the instance to take at once.
+    pub(crate) fn charge_fuel(&self, units: u64) -> Result<u64, FuelExhausted> {
+        let used = self.fuel_used.fetch_add(units, Ordering::Relaxed).saturating_add(units);
+        // Whole slices were spent as they were used.
+        spend(self.fuel.as_ref(), if self.by_fuel { units % self.fuel_interval } else { units });
+        match self.fuel_total {
+            None => Ok(u64::MAX),
+            Some(total) if used < total => Ok(total - used),
+            Some(total) => Err(FuelExhausted { total }),
+        }
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        Usage {
+            cpu_nanos: self.cpu_nanos.load(Ordering::Relaxed),
+            memory_bytes: self.memory.used(),
+            processes: 0,
+            requests: Some(self.requests.load(Ordering::Relaxed)),
+            traps: Some(self.traps.load(Ordering::Relaxed)),
+            fuel: self.metered.then(|| self.fuel_used.load(Ordering::Relaxed)),
+        }
+    }
+}
+
+fn spend(bucket: Option<&Mutex<Bucket>>, units: u64) {
+    if let Some(bucket) = bucket {
+        bucket.lock().unwrap_or_else(PoisonError::into_inner).spend(units);
+    }
+}
+
+/// A container has used all instructions that `total` allows for its life.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("all {total} units of fuel are used")]
+pub(crate) struct FuelExhausted {
+    /// The allowance in units of fuel.
+    pub(crate) total: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_waits_for_the_cpu_that_its_neighbour_took_from_their_resized_pod() {
+        let (pod, node, now) = (PodAccount::default(), Arc::new(NodeMemory::new(0)), Instant::now());
+        let mut limits = Limits::default();
+        let [first, second] = [(); 2].map(|()| Account::new(&limits, &pod, &node, &Slicing::Fuel));
+        assert!(!second.has_quota());
+        limits.shared.cpu_millis = Some(100);
+        first.resize(&limits, now).unwrap();
+        first.charge_cpu(15 * NANOS_A_MILLI);
+        assert_eq!(second.pause(now), Some(Duration::from_millis(125)));
+        limits.shared.cpu_millis = Some(1_000);
+        first.resize(&limits, now).unwrap();
+        assert_eq!(second.pause(now), Some(Duration::from_millis(35)));
+    }
+}

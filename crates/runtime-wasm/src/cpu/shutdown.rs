@@ -1,0 +1,81 @@
+//! Ends the guests' thread pools in a safe order.
+//!
+//! A guest that spins or has files runs outside its pool's workers, but uses the pool's timers. tokio panics at a timer of a pool that has ended.
+
+use std::time::Duration;
+
+use tokio::runtime::Runtime;
+use tokio::time::{interval, timeout};
+
+use crate::cpu::slices::Slicing;
+
+/// The longest wait for the last slices. A guest that is blocked on a pipe never finishes its slice.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+const LOOK: Duration = Duration::from_millis(1);
+
+/// Returns at once, and ends the pools when no guest is in a slice. The caller has closed `slicing`, so no further slice begins.
+pub(crate) fn after_guests(pools: [Runtime; 2], slicing: Slicing, patience: Duration) {
+    let handle = pools[0].handle().clone();
+    handle.spawn(async move {
+        let quiet = async {
+            let mut looks = interval(LOOK);
+            while slicing.runs_guests() {
+                looks.tick().await;
+            }
+        };
+        let _ = timeout(patience, quiet).await;
+        for pool in pools {
+            pool.shutdown_background();
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, poll_fn};
+    use std::sync::{Arc, mpsc};
+    use std::task::Poll;
+
+    use coracle_runtime::Limits;
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::cpu::account::{Account, PodAccount};
+    use crate::cpu::slices::{
+        Sliced, Ticker, {self},
+    };
+    use crate::memory::NodeMemory;
+
+    #[tokio::test]
+    async fn a_spinning_guest_has_its_timers_until_its_last_slice_ends() {
+        let long = Duration::from_hours(1);
+        let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
+        let pools = [Runtime::new().unwrap(), Runtime::new().unwrap()];
+        let handle = pools[0].handle().clone();
+        let ((says, said), (allows, allowed)) = (mpsc::channel(), mpsc::channel::<()>());
+        let guest = poll_fn(move |cx| {
+            if std::thread::current().name() == Some("coracle-spins") {
+                says.send("spins").unwrap();
+                allowed.recv().unwrap();
+                assert!(timeout(long, pending::<()>()).now_or_never().is_none());
+                says.send("has timers").unwrap();
+            }
+            while !slices::is_over() {
+                std::thread::yield_now();
+            }
+            cx.waker().wake_by_ref();
+            Poll::<()>::Pending
+        });
+        let memory = Arc::new(NodeMemory::new(u64::MAX));
+        let account = Arc::new(Account::new(&Limits::default(), &PodAccount::default(), &memory, &slicing));
+        handle.spawn(Sliced::new(guest, account, slicing.clone()));
+        assert_eq!(said.recv(), Ok("spins"));
+        slicing.close();
+        after_guests(pools, slicing, long);
+        let timer = handle.spawn(async { timeout(LOOK, pending::<()>()).await });
+        assert!(timer.await.is_ok(), "the pool has ended during a slice");
+        allows.send(()).unwrap();
+        assert_eq!(said.recv(), Ok("has timers"));
+        assert!(said.recv().is_err(), "the guest has had another slice");
+    }
+}

@@ -1,0 +1,5 @@
+//! `kubectl exec`, `attach` and `cp` for WebAssembly containers.
+
+pub(crate) mod session;
+pub(crate) mod terminal;
+pub(crate) mod tools;

@@ -1,0 +1,311 @@
+//! Sessions in containers: another instance of a container's program with other arguments, one of the runtime's own tools, or the container's own
+//! output.
+
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_runtime::{
+    ByteReader, ByteWriter, LogStream, OpenError, ProbeResult, Resize, Session, SessionKind, SessionSpec,
+};
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _};
+use tokio_util::io::SyncIoBridge;
+
+use crate::container;
+use crate::container::guest::environment::Stdio;
+use crate::container::termination::Ending;
+use crate::container::{Container, Input, Writers, exit};
+use crate::cpu::slices::Sliced;
+use crate::exec::terminal::{Keyboard, Screen, Terminal};
+use crate::exec::tools::Tool;
+use crate::invocation::name_terminal;
+use crate::network::flow::{Attached, Flow, FromGuest, GuestIn, GuestOut, ToGuest};
+use crate::shared::Shared;
+
+/// Bytes in flight between a tool and its client, each way.
+const TOOL_BUFFER: usize = 64 << 10;
+/// The most of a probe's output that is told, as the kubelet has it.
+const PROBE_OUTPUT_MAX: usize = 10 << 10;
+/// Programs that people look for first in a container, and that no Wasm container has.
+const ABSENT: [&str; 17] = [
+    "sh", "bash", "ash", "dash", "zsh", "busybox", "cmd", "ps", "top", "find", "grep", "df", "du", "curl", "wget",
+    "vi", "less",
+];
+/// The commands that work in every container.
+const OFFER: &str = "For its files use `ls`, `cat FILE` or `kubectl cp`";
+/// What a shell ends with that does not find a program.
+const NOT_FOUND: i32 = 127;
+
+/// Opens a session; it spawns tasks.
+pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, OpenError> {
+    let container = shared
+        .running_container(&spec.pod, &spec.container)
+        .ok_or_else(|| OpenError(format!("container not found ({:?})", spec.container)))?;
+    // `kubectl cp` needs `tar` and `test` even in a container of that name.
+    let own = program_of(&container.environment.surroundings.args);
+    let is_own = |command: &[String]| program_of(command) == own && !matches!(own, "tar" | "test");
+    match &spec.kind {
+        SessionKind::Attach => Ok(attach(&container, spec)),
+        SessionKind::Exec(command) if is_own(command) => exec(shared, &container, command, spec),
+        SessionKind::Exec(command) => match Tool::of(command) {
+            Some(Ok(tool)) => Ok(tool_session(&container, tool, spec)),
+            Some(Err(why)) => Ok(told(&format!("{why}\n"), 2, spec)),
+            None if ABSENT.contains(&program_of(command)) => {
+                let why = format!(
+                    "exec: {:?}: a Wasm container has no shell and no other programs than its own. {OFFER}\n",
+                    command[0]
+                );
+                Ok(told(&why, NOT_FOUND, spec))
+            }
+            None if is_module(own) && is_module(program_of(command)) => {
+                let why = format!(
+                    "exec: {:?}: only {own} runs in this container; name another module in a pod's command\n",
+                    command[0]
+                );
+                Ok(told(&why, NOT_FOUND, spec))
+            }
+            None => exec(shared, &container, command, spec),
+        },
+    }
+}
+
+/// The name of a command's program, without its folder.
+fn program_of(command: &[String]) -> &str {
+    command.first().and_then(|program| program.rsplit('/').next()).unwrap_or_default()
+}
+
+fn is_module(program: &str) -> bool {
+    std::path::Path::new(program).extension().is_some_and(|extension| extension == "wasm")
+}
+
+/// A finished session with one message.
+fn told(text: &str, code: i32, spec: &SessionSpec) -> Session {
+    let said = |wanted: bool, text: &str| {
+        wanted.then(|| {
+            let flow = Flow::default();
+            GuestOut { flow: flow.clone(), terminal: spec.tty }.put(text.as_bytes());
+            flow.end();
+            Box::pin(FromGuest(flow)) as ByteReader
+        })
+    };
+    let to_stdout = if spec.stderr { "" } else { text };
+    Session {
+        stdin: spec.stdin.then(|| Box::pin(ToGuest(closed())) as ByteWriter),
+        stdout: said(spec.stdout, to_stdout),
+        stderr: said(spec.stderr, text),
+        resize: resize(spec),
+        exit: Box::pin(std::future::ready(Ok(code))),
+    }
+}
+
+/// WASI has no size of a terminal that a guest could be told.
+fn resize(spec: &SessionSpec) -> Option<Resize> {
+    spec.tty.then(|| Box::new(|_| {}) as _)
+}
+
+/// A queue without a reader.
+fn closed() -> Flow {
+    let flow = Flow::default();
+    drop(FromGuest(flow.clone()));
+    flow
+}
+
+/// A task that ends when its handle is dropped.
+struct Owned<T>(JoinHandle<T>);
+
+impl<T> Drop for Owned<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+fn exec(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    command: &[String],
+    spec: &SessionSpec,
+) -> Result<Session, OpenError> {
+    let code = container.program.code();
+    let Some(entry) = code.entry().map_err(OpenError)?.filter(|_| container.application.is_none()) else {
+        let why = "the container's program only serves HTTP or calls: it exports no wasi:cli/run that a command could be given to";
+        return Err(OpenError(format!("{why}. {OFFER}")));
+    };
+    let permit = shared.instances.try_acquire();
+    let permit = permit.ok_or_else(|| OpenError("the node runs as many Wasm instances as it may".into()))?;
+    let (stdin, stdout, stderr) = (Flow::default(), Flow::default(), Flow::default());
+    if !spec.stdin {
+        stdin.end();
+    }
+    let out = |flow: &Flow| GuestOut { flow: flow.clone(), terminal: spec.tty };
+    let mut environment = container.environment.clone();
+    let surroundings = Arc::make_mut(&mut environment.surroundings);
+    surroundings.args = command.to_vec();
+    if spec.tty {
+        name_terminal(&mut surroundings.env);
+    }
+    environment.stdio = Stdio::Streams {
+        stdin: GuestIn { flow: stdin.clone(), terminal: spec.tty },
+        stdout: if spec.stdout { out(&stdout) } else { out(&closed()) },
+        stderr: match (spec.tty, spec.stderr) {
+            (true, _) => out(&stdout),
+            (false, true) => out(&stderr),
+            (false, false) => out(&closed()),
+        },
+    };
+    let store =
+        environment.store(&code, &container.account, shared).map_err(|error| OpenError(format!("{error:#}")))?;
+    let guest = async move {
+        let _permit = permit;
+        container::enter(entry, store).await
+    };
+    let guest = Sliced::new(guest, Arc::clone(&container.account), shared.slicing.clone());
+    let mut task = Owned(shared.guests.spawn(guest));
+    let interrupted = watch::Sender::new(Ending::No);
+    let mut interrupt = interrupted.subscribe();
+    let (container, words, written) = (Arc::clone(container), stderr.clone(), [stdout.clone(), stderr.clone()]);
+    let watched = shared.io.spawn(async move {
+        let exit = tokio::select! {
+            biased;
+            ended = &mut task.0 => match ended {
+                Ok(result) => {
+                    if let Err(error) = &result && exit::is_unexplained(error) {
+                        words.put(format!("{}\n", exit::explanation(error).trim_end()).as_bytes());
+                    }
+                    Ok(exit::of(&result).code)
+                }
+                Err(error) => Err(OpenError(format!("the runtime failed: {error}"))),
+            },
+            // With its container's program it ends itself, as processes do.
+            ending = container::asked(&container, container.ended_by()) => {
+                Ok(exit::asked_for(ending).code)
+            }
+            () = container.wait() => Ok(exit::killed().code),
+            Ok(_) = interrupt.wait_for(|ending| *ending > Ending::No) => Ok(exit::asked_for(Ending::Interrupt).code),
+        };
+        written.iter().for_each(Flow::end);
+        exit
+    });
+    let mut watched = Owned(watched);
+    Ok(Session {
+        stdin: spec.stdin.then(|| {
+            if spec.tty {
+                let terminal = Terminal::new(stdin, Screen::Client(out(&stdout)), interrupted);
+                Box::pin(Keyboard::only(terminal)) as ByteWriter
+            } else {
+                Box::pin(ToGuest(stdin))
+            }
+        }),
+        stdout: spec.stdout.then(|| Box::pin(FromGuest(stdout)) as _),
+        stderr: spec.stderr.then(|| Box::pin(FromGuest(stderr)) as _),
+        resize: resize(spec),
+        exit: Box::pin(async move {
+            (&mut watched.0).await.unwrap_or_else(|error| Err(OpenError(format!("the runtime failed: {error}"))))
+        }),
+    })
+}
+
+/// Writes each line feed with a carriage return before it, as a terminal's driver does.
+struct TerminalLines<W>(W);
+
+impl<W: Write> Write for TerminalLines<W> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        let lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').collect();
+        self.0.write_all(&lines.join(b"\r\n".as_slice()))?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        self.0.flush()
+    }
+}
+
+fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> Session {
+    let surroundings = Arc::clone(&container.environment.surroundings);
+    let pipe = || tokio::io::duplex(TOOL_BUFFER);
+    let ((client_in, own_in), (own_out, client_out), (own_err, client_err)) = (pipe(), pipe(), pipe());
+    let (has_stdin, has_terminal) = (spec.stdin, spec.tty);
+    let run = tokio::task::spawn_blocking(move || {
+        let mut stdin: Box<dyn std::io::Read> =
+            if has_stdin { Box::new(SyncIoBridge::new(own_in)) } else { Box::new(std::io::empty()) };
+        let (mut stdout, mut stderr) = (SyncIoBridge::new(own_out), SyncIoBridge::new(own_err));
+        let code = if has_terminal {
+            // A terminal has one output. The errors, a line for each argument at most, come last.
+            let (mut screen, mut errors) = (TerminalLines(&mut stdout), Vec::<u8>::new());
+            let code = tool.run(&surroundings.mounts, &mut *stdin, &mut screen, &mut errors);
+            let _ = screen.write_all(&errors);
+            code
+        } else {
+            tool.run(&surroundings.mounts, &mut *stdin, &mut stdout, &mut stderr)
+        };
+        let _ = (stdout.shutdown(), stderr.shutdown());
+        code
+    });
+    Session {
+        stdin: spec.stdin.then(|| Box::pin(client_in.compat_write()) as _),
+        stdout: spec.stdout.then(|| Box::pin(client_out.compat()) as _),
+        stderr: spec.stderr.then(|| Box::pin(client_err.compat()) as _),
+        resize: resize(spec),
+        exit: Box::pin(async move { run.await.map_err(|error| OpenError(format!("the runtime failed: {error}"))) }),
+    }
+}
+
+fn attach(container: &Arc<Container>, spec: &SessionSpec) -> Session {
+    let watch = |stream, wanted: bool| {
+        wanted.then(|| {
+            let flow = Flow::default();
+            container.environment.outputs.add(stream, flow.clone());
+            Box::pin(FromGuest(flow)) as ByteReader
+        })
+    };
+    let (stdout, stderr) = (watch(LogStream::Stdout, spec.stdout), watch(LogStream::Stderr, spec.stderr));
+    let container = Arc::clone(container);
+    let stdin = spec.stdin.then(|| match &container.input {
+        Some(Input { flow, writers: Writers::First }) => Box::pin(ToGuest(flow.clone())) as ByteWriter,
+        Some(Input { flow, writers: Writers::All }) => Box::pin(Attached(flow.clone())),
+        Some(Input { writers: Writers::Typing(terminal), .. }) => Box::pin(Keyboard::of(terminal)),
+        // Its program was given an input without a writer.
+        Some(Input { writers: Writers::Nobody, .. }) | None => Box::pin(ToGuest(closed())),
+    });
+    Session {
+        stdin,
+        stdout,
+        stderr,
+        resize: resize(spec),
+        exit: Box::pin(async move {
+            container.wait().await;
+            Ok(container.exit_code().unwrap_or_default())
+        }),
+    }
+}
+
+/// Runs a command in a container for a probe or a hook.
+pub(crate) async fn probe(shared: Arc<Shared>, spec: SessionSpec, timeout: Duration) -> ProbeResult {
+    let ran = async {
+        let Session { stdin, stdout, stderr, exit, .. } = open(&shared, &spec)?;
+        drop(stdin);
+        // Both outputs count, and excess output is read all the same, so that the command can end.
+        let (out, err, code) = tokio::join!(read(stdout), read(stderr), exit);
+        Ok::<_, OpenError>((out + &err, code?))
+    };
+    match tokio::time::timeout(timeout, ran).await {
+        Err(_) => ProbeResult::Failure(format!("command timed out after {}s", timeout.as_secs_f64())),
+        Ok(Err(error)) => ProbeResult::Error(error.0),
+        Ok(Ok((_, 0))) => ProbeResult::Success,
+        Ok(Ok((output, code))) if output.trim().is_empty() => {
+            ProbeResult::Failure(format!("command terminated with exit code {code}"))
+        }
+        Ok(Ok((output, _))) => ProbeResult::Failure(output),
+    }
+}
+
+async fn read(reader: Option<ByteReader>) -> String {
+    let Some(reader) = reader else { return String::new() };
+    let mut reader = reader.compat();
+    let mut kept = Vec::new();
+    let _ = (&mut reader).take(PROBE_OUTPUT_MAX as u64).read_to_end(&mut kept).await;
+    let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
+    String::from_utf8_lossy(&kept).into_owned()
+}

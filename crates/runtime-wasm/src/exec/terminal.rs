@@ -1,0 +1,243 @@
+//! A minimal line discipline. The terminal echoes and edits the input, and gives it to the guest one line at a time. Ctrl-C ends the guest, and
+//! Ctrl-D ends its input.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+
+use tokio::sync::watch;
+
+use crate::container::termination::Ending;
+use crate::network::flow::{Flow, GuestOut};
+use crate::wasi::stdio::Log;
+
+/// The longest line, as in a Linux terminal. Further input is dropped.
+const LINE_MAX: usize = 4_096;
+const INTERRUPT: u8 = 0x03;
+const END_OF_FILE: u8 = 0x04;
+const KILL_LINE: u8 = 0x15;
+const BACKSPACES: [u8; 2] = [0x08, 0x7f];
+
+/// Where a terminal echoes its input, between the guest's output.
+#[derive(Debug)]
+pub(crate) enum Screen {
+    /// The one client's.
+    Client(GuestOut),
+    /// The container's log, and the attached clients.
+    Container(Log),
+}
+
+impl Screen {
+    fn put(&self, bytes: &[u8]) {
+        match self {
+            Self::Client(out) => out.put(bytes),
+            Self::Container(log) => log.put(bytes),
+        }
+    }
+
+    fn poll_room(&self, context: &Context<'_>, bytes: usize) -> bool {
+        match self {
+            Self::Client(out) => out.flow.poll_room(context, bytes),
+            Self::Container(log) => log.poll_room(context, bytes),
+        }
+    }
+}
+
+/// A terminal: its unfinished line and its destinations.
+#[derive(Debug)]
+pub(crate) struct Terminal {
+    line: Vec<u8>,
+    to_guest: Flow,
+    screen: Screen,
+    /// The request to end the guest.
+    ending: watch::Sender<Ending>,
+}
+
+impl Terminal {
+    pub(crate) fn new(to_guest: Flow, screen: Screen, ending: watch::Sender<Ending>) -> Self {
+        Self { line: Vec::new(), to_guest, screen, ending }
+    }
+
+    fn take(&mut self, byte: u8) {
+        match byte {
+            INTERRUPT => {
+                self.screen.put(b"^C\n");
+                self.line.clear();
+                Ending::Interrupt.ask(&self.ending);
+            }
+            END_OF_FILE if self.line.is_empty() => self.to_guest.end(),
+            END_OF_FILE => self.to_guest.put(&std::mem::take(&mut self.line)),
+            KILL_LINE => while self.rub_out() {},
+            byte if BACKSPACES.contains(&byte) => _ = self.rub_out(),
+            b'\r' | b'\n' => {
+                self.screen.put(b"\n");
+                self.line.push(b'\n');
+                self.to_guest.put(&std::mem::take(&mut self.line));
+            }
+            byte if self.line.len() < LINE_MAX => {
+                self.line.push(byte);
+                if byte >= b' ' || byte == b'\t' {
+                    self.screen.put(&[byte]);
+                } else {
+                    self.screen.put(&[b'^', byte ^ 0x40]);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Takes the last character back, all of its bytes; whether there was one.
+    fn rub_out(&mut self) -> bool {
+        let Some(mut last) = self.line.pop() else { return false };
+        while last & 0xc0 == 0x80 {
+            match self.line.pop() {
+                Some(byte) => last = byte,
+                None => break,
+            }
+        }
+        let columns = if last < b' ' && last != b'\t' { 2 } else { 1 };
+        for _ in 0..columns {
+            self.screen.put(b"\x08 \x08");
+        }
+        true
+    }
+
+    /// Whether the terminal takes more input. A guest that does not read, or a client that does not read the echo, blocks it. The first Ctrl-C never
+    /// waits.
+    fn poll_ready(&self, context: &Context<'_>, bytes: &[u8]) -> bool {
+        let interrupts = bytes.contains(&INTERRUPT) && *self.ending.borrow() < Ending::Interrupt;
+        interrupts
+            || self.to_guest.poll_room(context, 2 * LINE_MAX) && self.screen.poll_room(context, SHOWN_MAX * LINE_MAX)
+    }
+}
+
+/// The most bytes that are shown for one that is typed: a control character that is taken back.
+const SHOWN_MAX: usize = 6;
+
+/// A client's end of a terminal.
+#[derive(Debug)]
+pub(crate) struct Keyboard {
+    terminal: Arc<Mutex<Terminal>>,
+    /// Whether the guest's input ends when the client leaves; a container's terminal waits for the next one.
+    only: bool,
+}
+
+impl Keyboard {
+    /// The only one of a terminal.
+    pub(crate) fn only(terminal: Terminal) -> Self {
+        Self { terminal: Arc::new(Mutex::new(terminal)), only: true }
+    }
+
+    /// One of several.
+    pub(crate) fn of(terminal: &Arc<Mutex<Terminal>>) -> Self {
+        Self { terminal: Arc::clone(terminal), only: false }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Terminal> {
+        self.terminal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn leave(&self) {
+        if self.only {
+            self.lock().to_guest.end();
+        }
+    }
+}
+
+impl futures_io::AsyncWrite for Keyboard {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let typed = &bytes[..bytes.len().min(LINE_MAX)];
+        let mut terminal = self.lock();
+        if !terminal.poll_ready(context, typed) {
+            return Poll::Pending;
+        }
+        for byte in typed {
+            terminal.take(*byte);
+        }
+        Poll::Ready(Ok(typed.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_close(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.leave();
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for Keyboard {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use futures_io::AsyncWrite as _;
+
+    use super::*;
+
+    struct Typing {
+        to_guest: Flow,
+        shown: Flow,
+        ending: watch::Sender<Ending>,
+        keyboard: Keyboard,
+    }
+
+    impl Typing {
+        fn new() -> Self {
+            let (to_guest, shown, ending) = (Flow::default(), Flow::default(), watch::Sender::new(Ending::No));
+            let screen = Screen::Client(GuestOut { flow: shown.clone(), terminal: true });
+            let keyboard = Keyboard::only(Terminal::new(to_guest.clone(), screen, ending.clone()));
+            Self { to_guest, shown, ending, keyboard }
+        }
+
+        fn write(&mut self, bytes: &[u8]) -> Poll<io::Result<usize>> {
+            Pin::new(&mut self.keyboard).poll_write(&mut Context::from_waker(Waker::noop()), bytes)
+        }
+    }
+
+    /// The guest's input and the client's echo for typed text, and whether the guest is interrupted.
+    fn typed(text: &[u8]) -> (String, String, bool) {
+        let mut typing = Typing::new();
+        assert!(matches!(typing.write(text), Poll::Ready(Ok(count)) if count == text.len()));
+        let text = |flow: &Flow| String::from_utf8(flow.taken()).unwrap();
+        let interrupted = *typing.ending.borrow() == Ending::Interrupt;
+        (text(&typing.to_guest), text(&typing.shown), interrupted)
+    }
+
+    #[test]
+    fn a_line_is_echoed_and_given_when_it_is_whole() {
+        assert_eq!(typed(b"ab"), (String::new(), "ab".into(), false));
+        assert_eq!(typed(b"ab\r"), ("ab\n".into(), "ab\r\n".into(), false));
+        assert_eq!(typed(b"ab\x04"), ("ab".into(), "ab".into(), false));
+    }
+
+    #[test]
+    fn a_line_can_be_edited() {
+        assert_eq!(typed(b"ac\x7fb\r").0, "ab\n");
+        assert_eq!(typed("a\u{e9}\u{7f}b\r".as_bytes()).0, "ab\n");
+        assert_eq!(typed(b"wrong\x15right\r").0, "right\n");
+    }
+
+    #[test]
+    fn ctrl_c_interrupts() {
+        assert_eq!(typed(b"half\x03"), (String::new(), "half^C\r\n".into(), true));
+    }
+
+    #[test]
+    fn who_types_and_looks_at_nothing_waits_but_for_the_first_ctrl_c() {
+        let mut typing = Typing::new();
+        // Each letter is taken back at once: the guest is never given any.
+        let fidgets = b"a\x7f".repeat(LINE_MAX / 2);
+        let written = (0..1_000).take_while(|_| typing.write(&fidgets).is_ready()).count();
+        assert!(written < 20, "{written}");
+        assert!(typing.write(b"\x03").is_ready());
+        assert!(typing.write(b"\x03").is_pending());
+    }
+}

@@ -1,0 +1,509 @@
+//! The few programs that a Wasm container has beside its own: `ls`, `cat`, and `tar` and `test` for `kubectl cp`.
+//!
+//! They see only the guest's volumes: each volume is a capability, so no link leads out of one.
+
+mod look;
+
+use std::cell::Cell;
+use std::io::{
+    Read, Write, {self},
+};
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use coracle_sandbox::usage::Position;
+
+use crate::invocation::absolute;
+use crate::volume::{Access, Creation, Location, Mounts, Opening};
+use crate::wasi::filesystem::changes::Writer;
+
+/// The exit code of a failed `tar`.
+const TAR_FAILED: i32 = 2;
+/// The deepest folder that is packed.
+const DEPTH_MAX: usize = 128;
+/// The bytes of the headers of one member of an archive. The reader keeps long names and extended headers in memory.
+const HEADERS_MAX: u64 = 64 << 10;
+
+/// A program of the runtime's own, understood.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Tool {
+    /// `tar cf - PATH`: to standard output.
+    Pack(Vec<String>),
+    /// `tar xf - -C FOLDER`: from standard input.
+    Unpack { folder: String },
+    /// `test -d PATH`, or `-e` or `-f`.
+    Test { kind: char, path: String },
+    /// `ls PATH..`.
+    List(look::Listing, Vec<String>),
+    /// `cat FILE..`.
+    Cat(Vec<String>),
+}
+
+impl Tool {
+    /// The program that a command means; `None`: none of these. An error is the tool's message about its arguments.
+    pub(crate) fn of(command: &[String]) -> Option<Result<Self, String>> {
+        let program = command.first()?.rsplit('/').next()?;
+        match program {
+            "tar" => Some(tar(&command[1..])),
+            "ls" => Some(look::ls(&command[1..])),
+            "cat" if command.len() > 1 => Some(Ok(Self::Cat(command[1..].to_vec()))),
+            "test" => match &command[1..] {
+                [flag, path] if matches!(flag.as_str(), "-d" | "-e" | "-f") => {
+                    let kind = flag.chars().nth(1).unwrap_or('e');
+                    Some(Ok(Self::Test { kind, path: path.clone() }))
+                }
+                _ => Some(Err("test: only -d, -e and -f with one path are supported".into())),
+            },
+            _ => None,
+        }
+    }
+
+    /// Runs to its end; the exit code. It waits for its input and output.
+    pub(crate) fn run(
+        &self,
+        mounts: &Mounts,
+        stdin: &mut dyn Read,
+        stdout: &mut dyn Write,
+        stderr: &mut dyn Write,
+    ) -> i32 {
+        let result = match self {
+            Self::Pack(paths) => pack(mounts, paths, stdout),
+            Self::Unpack { folder } => unpack(mounts, folder, stdin),
+            Self::Test { kind, path } => return i32::from(!test(mounts, *kind, path)),
+            Self::Cat(paths) => return look::each("cat", paths, stderr, |path| look::cat(mounts, path, stdout)),
+            Self::List(listing, paths) => {
+                return look::each("ls", paths, stderr, |path| listing.list(mounts, path, paths.len() > 1, stdout));
+            }
+        };
+        match result {
+            Ok(()) => 0,
+            Err(error) => {
+                let _ = writeln!(stderr, "tar: {error}");
+                TAR_FAILED
+            }
+        }
+    }
+}
+
+/// `tar`'s arguments as far as `kubectl cp` gives them.
+fn tar(arguments: &[String]) -> Result<Tool, String> {
+    let (mut mode, mut folder, mut paths) = (None, ".".to_owned(), Vec::new());
+    let mut rest = arguments.iter();
+    let mut first = true;
+    while let Some(argument) = rest.next() {
+        let letters = match argument.strip_prefix('-') {
+            Some("") => None,
+            Some(long) if long.starts_with('-') => {
+                if !matches!(argument.as_str(), "--no-same-permissions" | "--no-same-owner") {
+                    return Err(format!("tar: the option {argument} is not supported"));
+                }
+                continue;
+            }
+            Some(letters) => Some(letters),
+            // The first argument may do without the dash.
+            None => first.then_some(argument.as_str()),
+        };
+        first = false;
+        let Some(letters) = letters else {
+            paths.push(argument.clone());
+            continue;
+        };
+        for letter in letters.chars() {
+            match letter {
+                'c' | 'x' => mode = Some(letter),
+                'm' | 'p' | 'o' | 'v' | 'h' => {}
+                'f' => match rest.next().map(String::as_str) {
+                    Some("-") => {}
+                    _ => return Err("tar: only the archive `-` is supported".into()),
+                },
+                'C' => folder = rest.next().cloned().ok_or("tar: -C names no folder")?,
+                other => return Err(format!("tar: the option -{other} is not supported")),
+            }
+        }
+    }
+    match mode {
+        Some('c') if !paths.is_empty() => Ok(Tool::Pack(paths)),
+        Some('c') => Err("tar: there is nothing to pack".into()),
+        Some('x') if paths.is_empty() => Ok(Tool::Unpack { folder }),
+        Some('x') => Err("tar: members cannot be named".into()),
+        _ => Err("tar: say c or x".into()),
+    }
+}
+
+/// Resolves a guest's path. A relative path starts in the first preopen.
+fn locate(mounts: &Mounts, path: &str) -> io::Result<Location> {
+    mounts.locate(&guest_path(mounts, path), Access::Follow)
+}
+
+/// The absolute form of a path. The first preopen is the working directory.
+fn guest_path(mounts: &Mounts, path: &str) -> PathBuf {
+    let start = mounts.preopens.first().filter(|_| !path.starts_with('/')).map_or("", |first| first.guest.as_str());
+    absolute(&format!("{start}/{path}")).into()
+}
+
+fn test(mounts: &Mounts, kind: char, path: &str) -> bool {
+    locate(mounts, path).and_then(|found| found.metadata()).is_ok_and(|found| match kind {
+        'd' => found.is_dir(),
+        'f' => found.is_file(),
+        _ => true,
+    })
+}
+
+fn pack(mounts: &Mounts, paths: &[String], stdout: &mut dyn Write) -> io::Result<()> {
+    let open = Cell::new(true);
+    let mut archive = tar::Builder::new(WhileOpen { inner: stdout, open: &open });
+    let packed = paths.iter().try_for_each(|path| {
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("{path}: {error}"));
+        // As tar does, names in the archive do not begin with a slash.
+        let name = PathBuf::from(path.trim_start_matches('/'));
+        let name = if name.as_os_str().is_empty() { PathBuf::from(".") } else { name };
+        append(&mut archive, mounts, &guest_path(mounts, path), &name, 0).map_err(named)
+    });
+    // A terminated archive would count as complete despite any error.
+    open.set(packed.is_ok());
+    packed.and_then(|()| archive.finish())
+}
+
+/// An output that takes nothing any more once it is closed.
+struct WhileOpen<'a> {
+    inner: &'a mut dyn Write,
+    open: &'a Cell<bool>,
+}
+
+impl Write for WhileOpen<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.open.get() { self.inner.write(bytes) } else { Ok(bytes.len()) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+fn append<W: Write>(
+    archive: &mut tar::Builder<W>,
+    mounts: &Mounts,
+    guest: &Path,
+    name: &Path,
+    depth: usize,
+) -> io::Result<()> {
+    if depth > DEPTH_MAX {
+        return Err(io::Error::other(format!("{} is too deep", name.display())));
+    }
+    let at = mounts.locate(guest, Access::NoFollow)?;
+    let found = at.metadata()?;
+    let mut header = tar::Header::new_gnu();
+    header.set_mode(mode_of(&found));
+    let modified = found
+        .modified()
+        .ok()
+        .and_then(|time| time.into_std().duration_since(std::time::UNIX_EPOCH).ok().map(|since| since.as_secs()));
+    header.set_mtime(modified.unwrap_or_default());
+    if found.is_dir() {
+        header.set_entry_type(tar::EntryType::Directory);
+        header.set_size(0);
+        archive.append_data(&mut header, name, io::empty())?;
+        // No level keeps its folder open, so a deep tree takes no more descriptors than a flat one.
+        let entries = look::names(&at)?;
+        drop(at);
+        for entry in entries {
+            append(archive, mounts, &guest.join(&entry), &name.join(&entry), depth + 1)?;
+        }
+    } else if found.is_symlink() {
+        header.set_entry_type(tar::EntryType::Symlink);
+        header.set_size(0);
+        archive.append_link(&mut header, name, at.dir.read_link_contents(&at.name)?)?;
+    } else if found.is_file() {
+        // A file that grows meanwhile is cut, one that shrinks is an error: the header has its size already.
+        let file = at.open_file()?;
+        let size = file.metadata()?.len();
+        header.set_entry_type(tar::EntryType::Regular);
+        header.set_size(size);
+        archive.append_data(&mut header, name, Exactly { file: file.take(size), left: size })?;
+    }
+    Ok(())
+}
+
+/// A file of a size that is known.
+struct Exactly<R> {
+    file: io::Take<R>,
+    left: u64,
+}
+
+impl<R: Read> Read for Exactly<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.file.read(buffer)?;
+        self.left -= count as u64;
+        if count == 0 && self.left > 0 && !buffer.is_empty() {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file shrank while it was read"));
+        }
+        Ok(count)
+    }
+}
+
+#[cfg(unix)]
+fn mode_of(found: &cap_std::fs::Metadata) -> u32 {
+    use cap_std::fs::PermissionsExt as _;
+    found.permissions().mode() & 0o7777
+}
+
+#[cfg(not(unix))]
+fn mode_of(found: &cap_std::fs::Metadata) -> u32 {
+    if found.is_dir() { 0o755 } else { 0o644 }
+}
+
+fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()> {
+    let (base, found) = (guest_path(mounts, folder), locate(mounts, folder)?);
+    if found.read_only {
+        return Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, format!("{folder}: read-only file system")));
+    }
+    if !found.metadata()?.is_dir() {
+        return Err(io::Error::new(io::ErrorKind::NotADirectory, format!("{folder}: not a directory")));
+    }
+    let left = Cell::new(HEADERS_MAX);
+    let mut archive = tar::Archive::new(Rationed { input: stdin, left: &left });
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        left.set(entry.size());
+        let name = entry.path()?.into_owned();
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", name.display()));
+        if name.components().any(|part| matches!(part, Component::ParentDir | Component::Prefix(_))) {
+            return Err(named(io::Error::other("the name leads out of the folder")));
+        }
+        let name_inside = name.strip_prefix("/").unwrap_or(&name);
+        let path = base.join(name_inside);
+        if path.components().count() > DEPTH_MAX {
+            return Err(named(io::Error::other("the name is too deep")));
+        }
+        place(mounts, &path, &mut entry).map_err(named)?;
+        left.set(HEADERS_MAX);
+    }
+    Ok(())
+}
+
+/// An input that fails once it has given `left` bytes.
+struct Rationed<'a> {
+    input: &'a mut dyn Read,
+    left: &'a Cell<u64>,
+}
+
+impl Read for Rationed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.input.read(buffer)?;
+        let left = self.left.get().checked_sub(read as u64);
+        self.left.set(left.ok_or_else(|| io::Error::other("the headers of a member are too long"))?);
+        Ok(read)
+    }
+}
+
+fn place<R: Read>(mounts: &Mounts, path: &Path, entry: &mut tar::Entry<'_, R>) -> io::Result<()> {
+    if entry.header().entry_type() == tar::EntryType::Directory {
+        return mounts.locate(path, Access::CreateFolders).map(drop);
+    }
+    mounts.locate(path.parent().unwrap_or(path), Access::CreateFolders)?;
+    let at = mounts.locate(path, Access::NoFollow)?;
+    if at.read_only {
+        return Err(io::ErrorKind::ReadOnlyFilesystem.into());
+    }
+    if at.metadata().is_ok_and(|found| found.is_symlink()) {
+        // The link may be on the way to a protected path.
+        mounts.locate(path, Access::Move)?;
+    }
+    // The existing entry may be a link: the new one takes its place.
+    let vacate = || if at.metadata().is_ok_and(|found| !found.is_dir()) { at.remove_file() } else { Ok(()) };
+    match entry.header().entry_type() {
+        tar::EntryType::Regular | tar::EntryType::Continuous => {
+            vacate()?;
+            let new_file = Opening { creation: Creation::Always, truncates: false, reads: false };
+            let file = Arc::new(at.open_for_writing(new_file)?);
+            io::copy(entry, &mut Writer::new(&at, &file)?.cursor(Position::At(0)))?;
+            set_mode(&file, entry.header().mode()?)
+        }
+        tar::EntryType::Symlink if cfg!(not(unix)) => Err(io::Error::other("links are not supported on this system")),
+        tar::EntryType::Symlink => {
+            let target = entry.link_name()?.ok_or_else(|| io::Error::other("the link leads nowhere"))?;
+            vacate()?;
+            at.symlink(&target)
+        }
+        other => Err(io::Error::other(format!("members of type {other:?} are not supported"))),
+    }
+}
+
+#[cfg(unix)]
+fn set_mode(file: &std::fs::File, mode: u32) -> io::Result<()> {
+    use std::os::unix::fs::PermissionsExt as _;
+    file.set_permissions(std::fs::Permissions::from_mode(mode & 0o777))
+}
+
+#[cfg(not(unix))]
+#[expect(clippy::unnecessary_wraps, reason = "it fails on Unix")]
+fn set_mode(_file: &std::fs::File, _mode: u32) -> io::Result<()> {
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command(text: &str) -> Vec<String> {
+        text.split(' ').map(str::to_owned).collect()
+    }
+
+    fn volume(read_only: bool) -> (tempfile::TempDir, Mounts) {
+        let dir = tempfile::tempdir().unwrap();
+        let mut mounts = Mounts::default();
+        mounts.preopens.push(crate::volume::Preopen {
+            folder: dir.path().to_owned().into(),
+            guest: "/data".into(),
+            read_only,
+        });
+        (dir, mounts)
+    }
+
+    #[test]
+    fn an_archive_that_exceeds_the_containers_limit_is_not_unpacked() {
+        use coracle_runtime::{ContainerId, ContainerSpec};
+
+        use crate::volume::{NodeFiles, PodDir};
+
+        let dir = tempfile::tempdir().unwrap();
+        let mut node = NodeFiles::default();
+        node.usage = Some(Arc::default());
+        let mut spec =
+            ContainerSpec::new(ContainerId { pod: "uid".into(), container: "web".into(), instance: 0 }, "web");
+        spec.storage.container = Some(64 << 10);
+        let prepared = PodDir(dir.path().into()).prepare(&spec, &node).unwrap();
+        let mut header = tar::Header::new_gnu();
+        header.set_size(100 << 10);
+        header.set_mode(0o644);
+        let mut archive = tar::Builder::new(Vec::new());
+        archive.append_data(&mut header, "large", io::repeat(1).take(100 << 10)).unwrap();
+        let error = unpack(&prepared.mounts, "/tmp", &mut archive.into_inner().unwrap().as_slice()).unwrap_err();
+        assert!(error.to_string().starts_with("large: no space left: the container"), "{error}");
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn no_tool_leads_to_a_protected_path() {
+        use coracle_runtime::{ContainerId, ContainerSpec, Mount, Propagation, VolumeSource};
+
+        use crate::volume::{NodeFiles, PodDir};
+
+        let dir = tempfile::tempdir().unwrap();
+        let (home, pod, mut node) = (dir.path(), PodDir(dir.path().join("data/pod")), NodeFiles::default());
+        pod.create().unwrap();
+        std::fs::write(home.join("data/token"), "marker").unwrap();
+        std::os::unix::fs::symlink("data", home.join("link")).unwrap();
+        let (path, protected) = (home.to_str().unwrap().to_owned(), vec![home.join("data")]);
+        node.note(
+            "home",
+            &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None, size_limit: None },
+        );
+        let (volume, path) = ("home".to_owned(), "/host".to_owned());
+        let mounts = vec![Mount { volume, path, sub_path: None, read_only: false, propagation: Propagation::None }];
+        let id = ContainerId { pod: "uid".into(), container: "web".to_owned(), instance: 0 };
+        let prepared = pod.prepare(&ContainerSpec { mounts, ..ContainerSpec::new(id, "web") }, &node).unwrap();
+        for command in ["cat /host/link/token", "ls /host/data", "tar cf - /host", "tar xf - -C /host/data"] {
+            let (code, out, _) = run(&prepared.mounts, command, b"");
+            assert_ne!(code, 0, "{command}");
+            assert!(!String::from_utf8_lossy(&out).contains("marker"), "{command}");
+        }
+    }
+
+    fn run(mounts: &Mounts, text: &str, mut stdin: &[u8]) -> (i32, Vec<u8>, String) {
+        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let tool = Tool::of(&command(text)).unwrap().unwrap();
+        let code = tool.run(mounts, &mut stdin, &mut out, &mut err);
+        (code, out, String::from_utf8(err).unwrap())
+    }
+
+    #[test]
+    fn the_commands_of_kubectl_cp_are_understood() {
+        let of = |text: &str| Tool::of(&command(text));
+        assert_eq!(of("tar cf - /data/a"), Some(Ok(Tool::Pack(vec!["/data/a".into()]))));
+        let unpack = Some(Ok(Tool::Unpack { folder: "/data".into() }));
+        assert_eq!(of("tar -xmf - -C /data"), unpack);
+        assert_eq!(of("tar --no-same-permissions --no-same-owner -xmf - -C /data"), unpack);
+        assert_eq!(of("test -d /data"), Some(Ok(Tool::Test { kind: 'd', path: "/data".into() })));
+        assert_eq!(of("web --port 1"), None);
+        assert!(of("tar czf - a").is_some_and(|tool| tool.unwrap_err().contains("-z")));
+    }
+
+    #[test]
+    fn a_folder_goes_out_and_comes_back_the_same() {
+        let (from, mounts) = volume(false);
+        std::fs::create_dir(from.path().join("site")).unwrap();
+        std::fs::write(from.path().join("site/index.html"), "hello").unwrap();
+        let (code, archive, _) = run(&mounts, "tar cf - /data/site", b"");
+        assert_eq!(code, 0);
+        let (to, mounts) = volume(false);
+        let (code, _, err) = run(&mounts, "tar -xmf - -C /data", &archive);
+        assert_eq!((code, err.as_str()), (0, ""));
+        assert_eq!(std::fs::read_to_string(to.path().join("data/site/index.html")).unwrap(), "hello");
+    }
+
+    #[test]
+    fn no_link_and_no_name_leads_out_of_a_volume() {
+        let (dir, mounts) = volume(false);
+        std::os::unix::fs::symlink("/etc", dir.path().join("out")).unwrap();
+        let (code, _, err) = run(&mounts, "tar cf - /data/out/passwd", b"");
+        assert_eq!(code, TAR_FAILED, "{err}");
+        let (code, ..) = run(&mounts, "test -e /data/out/passwd", b"");
+        assert_eq!(code, 1);
+        let (code, out, err) = run(&mounts, "tar cf - /etc/passwd", b"");
+        assert_eq!((code, err.contains("not in a volume")), (TAR_FAILED, true));
+        assert!(out.is_empty(), "an archive with an end would count as whole");
+        for name in ["../escaped", "out/escaped"] {
+            let mut archive = tar::Builder::new(Vec::new());
+            let mut header = tar::Header::new_gnu();
+            header.set_size(1);
+            header.set_mode(0o644);
+            // Written past the checks of the library that makes archives.
+            header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
+            header.set_cksum();
+            archive.append(&header, &b"x"[..]).unwrap();
+            let (code, _, err) = run(&mounts, "tar -xmf - -C /data", &archive.into_inner().unwrap());
+            assert_eq!(code, TAR_FAILED, "{name}: {err}");
+        }
+        assert!(!Path::new("/etc/escaped").exists());
+    }
+
+    #[test]
+    fn a_name_of_too_many_levels_or_bytes_is_refused() {
+        let (_dir, mounts) = volume(false);
+        let (deep, long) = (["a"; DEPTH_MAX + 1].join("/"), "a".repeat(HEADERS_MAX as usize));
+        for (name, why) in [(deep, "too deep"), (long, "the headers of a member are too long")] {
+            let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+            header.set_size(0);
+            header.set_mode(0o644);
+            archive.append_data(&mut header, name, io::empty()).unwrap();
+            let (code, _, err) = run(&mounts, "tar -xmf - -C /data", &archive.into_inner().unwrap());
+            assert_eq!((code, err.contains(why)), (TAR_FAILED, true), "{why}");
+        }
+    }
+
+    #[test]
+    fn ls_and_cat_show_the_files_of_the_working_directory_and_follow_no_link_out() {
+        let (dir, mounts) = volume(false);
+        for name in ["note", ".hidden"] {
+            std::fs::write(dir.path().join(name), "hello").unwrap();
+        }
+        std::os::unix::fs::symlink("/etc", dir.path().join("out")).unwrap();
+        let shown = |text| String::from_utf8(run(&mounts, text, b"").1).unwrap();
+        assert_eq!(shown("ls"), "note\nout\n");
+        assert_eq!(shown("ls -a /data"), ".hidden\nnote\nout\n");
+        assert!(shown("ls -l note").starts_with("-rw-") && shown("ls -l note").ends_with(" 5 note\n"));
+        assert_eq!(shown("cat note /data/.hidden"), "hellohello");
+        for text in ["ls out", "cat out/passwd", "cat missing"] {
+            let (code, out, _) = run(&mounts, text, b"");
+            assert_eq!((code, out.len()), (1, 0), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_read_only_volume_takes_nothing() {
+        let (_dir, mounts) = volume(true);
+        let (code, _, err) = run(&mounts, "tar -xmf - -C /data", b"");
+        assert_eq!((code, err.contains("read-only file system")), (TAR_FAILED, true));
+    }
+}

@@ -1,0 +1,10 @@
+//! HTTP for guests: serves `wasi:http` components, and sends their outgoing requests.
+
+pub(crate) mod application;
+pub(crate) mod exchange;
+pub(crate) mod http2;
+pub(crate) mod membership;
+pub(crate) mod outgoing;
+pub(crate) mod read_ahead;
+pub(crate) mod reuse;
+pub(crate) mod service;

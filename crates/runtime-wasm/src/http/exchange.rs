@@ -1,0 +1,383 @@
+//! Tracks the requests of a connection, to know whether an ending service leaves a begun request unanswered.
+//!
+//! HTTP has no word for "I have not seen your request" when a server closes an idle connection just as the next request comes.
+//! In one process there can be one: [`Drained`](coracle_runtime::Drained), which this decides about.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_runtime::HttpBody;
+use http::{Method, Request, Response, StatusCode, Version};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use wasmtime_wasi_http::{Error, WasiBody};
+
+/// How much is read of a request's body that the guest leaves unread, so that the connection can go on: Go's own figure.
+const UNREAD_MAX: usize = 256 << 10;
+/// How long that rest may take. A client that never sends it would otherwise keep its connection.
+const UNREAD_WAIT: Duration = Duration::from_mins(1);
+
+/// The requests of one connection. The connection's own task updates them and closes the connection, so an observer of
+/// the close sees their final state.
+#[derive(Debug, Default)]
+pub(crate) struct Exchanges {
+    /// Request bodies that are not read to their end, and requests that are not answered to the end.
+    open: AtomicUsize,
+    /// The service ends.
+    ending: AtomicBool,
+    /// The client expects the close: it was told of it or asked for it; or an answer broke off.
+    expected: AtomicBool,
+    /// The client has let the connection go.
+    left: Notify,
+}
+
+impl Exchanges {
+    /// The client reads and writes no more.
+    pub(crate) fn leave(&self) {
+        self.left.notify_one();
+    }
+
+    /// Ends when it does.
+    pub(crate) async fn left(&self) {
+        self.left.notified().await;
+    }
+
+    /// A request begins.
+    pub(crate) fn begin<B>(self: &Arc<Self>, request: &Request<B>) -> Exchange {
+        self.open.fetch_add(1, Ordering::AcqRel);
+        let asks = |value: &http::HeaderValue| value.to_str().is_ok_and(|text| text.to_lowercase().contains("close"));
+        let asks_for_close = request.headers().get_all(http::header::CONNECTION).iter().any(asks);
+        if request.version() < Version::HTTP_11 || asks_for_close {
+            self.expected.store(true, Ordering::Release);
+        }
+        Exchange { exchanges: Arc::clone(self), head: request.method() == Method::HEAD, answered: false }
+    }
+
+    /// The request's body.
+    pub(crate) fn request(self: &Arc<Self>, body: Source) -> Asked {
+        let exchanges = (!body.is_end_stream()).then(|| {
+            self.open.fetch_add(1, Ordering::AcqRel);
+            Arc::clone(self)
+        });
+        Asked { body: Some(body), exchanges }
+    }
+
+    /// The service begins to end: before the connection does.
+    pub(crate) fn drain(&self) {
+        self.ending.store(true, Ordering::Release);
+    }
+
+    /// Whether the connection was closed because its service ends, behind whole answers and before a request was begun,
+    /// and the client cannot know.
+    pub(crate) fn are_drained(&self) -> bool {
+        self.ending.load(Ordering::Acquire)
+            && !self.expected.load(Ordering::Acquire)
+            && self.open.load(Ordering::Acquire) == 0
+    }
+}
+
+/// A request that was begun. Dropped before it was answered to the end, it has broken off.
+#[derive(Debug)]
+pub(crate) struct Exchange {
+    exchanges: Arc<Exchanges>,
+    head: bool,
+    answered: bool,
+}
+
+impl Exchange {
+    /// Its response, at the moment at which it is sent.
+    pub(crate) fn response(mut self, response: Response<WasiBody>) -> Response<Answered> {
+        if self.exchanges.ending.load(Ordering::Acquire) {
+            // From now on every response says `connection: close`.
+            self.exchanges.expected.store(true, Ordering::Release);
+        }
+        let bodyless = matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
+        self.answered = self.head || bodyless || response.body().is_end_stream();
+        response.map(|body| Answered { body, waited: false, exchange: self })
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        if !self.answered {
+            self.exchanges.expected.store(true, Ordering::Release);
+        }
+        self.exchanges.open.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// Where a request's body comes from.
+pub(crate) enum Source {
+    /// A connection of the service.
+    Connection(Incoming),
+    /// A caller in this process.
+    Caller(HttpBody),
+}
+
+impl Body for Source {
+    type Data = Bytes;
+    type Error = Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        match &mut *self {
+            Self::Connection(body) => Pin::new(body).poll_frame(cx).map_err(Error::from),
+            Self::Caller(body) => body.as_mut().poll_frame(cx).map_err(|_| Error::ConnectionTerminated),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Connection(body) => body.is_end_stream(),
+            Self::Caller(body) => body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Connection(body) => body.size_hint(),
+            Self::Caller(body) => body.size_hint(),
+        }
+    }
+}
+
+/// The body of a request.
+#[derive(Default)]
+pub(crate) struct Asked {
+    /// Present until the drop.
+    body: Option<Source>,
+    /// Present until the body is read to its end.
+    exchanges: Option<Arc<Exchanges>>,
+}
+
+impl Asked {
+    /// The body of an HTTP/2 stream. Its connection goes on without the unread rest.
+    pub(crate) fn of_stream(body: Incoming) -> Self {
+        Self { body: Some(Source::Connection(body)), exchanges: None }
+    }
+}
+
+impl Body for Asked {
+    type Data = Bytes;
+    type Error = Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
+        let this = &mut *self;
+        let Some(body) = &mut this.body else { return Poll::Ready(None) };
+        let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
+        if (frame.is_none() || body.is_end_stream())
+            && let Some(exchanges) = this.exchanges.take()
+        {
+            exchanges.open.fetch_sub(1, Ordering::AcqRel);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(Body::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.as_ref().map_or_else(SizeHint::default, Body::size_hint)
+    }
+}
+
+/// A body that the guest leaves unread is read to its end. If it were dropped, the connection would be closed behind the
+/// answer, and a client that has not been told would lose its next request.
+impl Drop for Asked {
+    fn drop(&mut self) {
+        let (Some(exchanges), Some(body)) = (self.exchanges.take(), self.body.take()) else { return };
+        // Without one the runtime is going, and its connections with it.
+        let Ok(handle) = Handle::try_current() else { return };
+        // The task must not hold an `Asked`. A runtime that shuts down drops each new task, and that drop would spawn the next.
+        handle.spawn(async move {
+            // If the rest is too long or too late, the connection ends with this request and does not count as drained.
+            if timeout(UNREAD_WAIT, discard(body)).await == Ok(true) {
+                exchanges.open.fetch_sub(1, Ordering::AcqRel);
+            }
+        });
+    }
+}
+
+/// Reads about [`UNREAD_MAX`] bytes at most. Returns whether the body has ended.
+async fn discard(mut body: Source) -> bool {
+    let mut read = 0;
+    while read <= UNREAD_MAX && !body.is_end_stream() {
+        match body.frame().await {
+            Some(Ok(frame)) => read += frame.data_ref().map_or(0, Bytes::len),
+            Some(Err(_)) => return false,
+            None => return true,
+        }
+    }
+    body.is_end_stream()
+}
+
+/// The body of a response.
+#[derive(Debug)]
+pub(crate) struct Answered {
+    body: WasiBody,
+    /// The reader has had to wait for the body.
+    waited: bool,
+    exchange: Exchange,
+}
+
+impl Body for Answered {
+    type Data = <WasiBody as Body>::Data;
+    type Error = <WasiBody as Body>::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+            self.waited = true;
+            return Poll::Pending;
+        };
+        let is_over = match &frame {
+            Some(frame) => frame.is_ok() && self.body.is_end_stream(),
+            None => true,
+        };
+        self.exchange.answered |= is_over;
+        // hyper (1.13) asks a body that it waits for once more, and may then have read the next request and wait for another one.
+        if is_over && self.waited {
+            cx.waker().wake_by_ref();
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::io;
+    use std::pin::pin;
+    use std::task::Waker;
+
+    use hyper::server::conn::http1;
+    use hyper::service::service_fn;
+    use hyper_util::rt::TokioIo;
+    use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::cpu::wakes::Noted;
+
+    /// A client that sends its next request while the end of an answer is written to it.
+    #[derive(Default)]
+    struct Eager {
+        answers: Arc<AtomicUsize>,
+        sent: usize,
+    }
+
+    impl AsyncRead for Eager {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            _cx: &mut Context<'_>,
+            buffer: &mut ReadBuf<'_>,
+        ) -> Poll<io::Result<()>> {
+            if self.sent > self.answers.load(Ordering::Relaxed) {
+                return Poll::Pending;
+            }
+            self.sent += 1;
+            buffer.put_slice(b"GET / HTTP/1.1\r\nhost: web\r\n\r\n");
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    impl AsyncWrite for Eager {
+        fn poll_write(self: Pin<&mut Self>, _cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+            self.answers.fetch_add(usize::from(bytes.ends_with(b"0\r\n\r\n")), Ordering::Relaxed);
+            Poll::Ready(Ok(bytes.len()))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    /// A body that ends on another thread while its connection is polled.
+    struct Late(u32);
+
+    impl Body for Late {
+        type Data = Bytes;
+        type Error = Infallible;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _cx: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+            self.0 += 1;
+            match self.0 {
+                1 => Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(b"hello"))))),
+                2 => Poll::Pending,
+                _ => Poll::Ready(None),
+            }
+        }
+    }
+
+    #[test]
+    fn a_request_that_comes_with_the_end_of_an_answer_is_answered() {
+        const REQUESTS: usize = 100;
+        let (exchanges, client) = (Arc::<Exchanges>::default(), Eager::default());
+        let answers = Arc::clone(&client.answers);
+        let service = service_fn(|request: Request<Incoming>| {
+            let response = Response::new(Late(0).map_err(|never| match never {}).boxed_unsync());
+            std::future::ready(Ok::<_, Infallible>(exchanges.begin(&request).response(response)))
+        });
+        let mut connection = pin!(http1::Builder::new().serve_connection(TokioIo::new(client), service));
+        while answers.load(Ordering::Relaxed) < REQUESTS {
+            let task = Noted::new(Waker::noop());
+            assert!(connection.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&task)))).is_pending());
+            assert!(task.was_woken(), "nobody goes on after {answers:?} answers");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_closes_when_the_body_that_a_guest_left_unread_never_comes() {
+        let exchanges = Arc::<Exchanges>::default();
+        let service = service_fn(move |request: Request<Incoming>| {
+            drop(exchanges.request(Source::Connection(request.into_body())));
+            std::future::ready(Ok::<_, Infallible>(Response::new(String::from("hello"))))
+        });
+        let (mut client, server) = tokio::io::duplex(1024);
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(server), service));
+        client.write_all(b"POST / HTTP/1.1\r\nhost: web\r\ncontent-length: 10\r\n\r\n").await.unwrap();
+        let (began, mut answer) = (Instant::now(), String::new());
+        let closed = timeout(Duration::from_hours(1), client.read_to_string(&mut answer)).await;
+        assert!(closed.is_ok() && answer.ends_with("hello"), "{closed:?}: {answer}");
+        assert_eq!(began.elapsed().as_secs(), 60);
+    }
+
+    #[test]
+    fn a_runtime_shuts_down_while_it_waits_for_an_unread_body() {
+        let exchanges = Arc::<Exchanges>::default();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let body = http_body_util::StreamBody::new(futures_util::stream::pending());
+        runtime.block_on(async { drop(exchanges.request(Source::Caller(Box::pin(body)))) });
+        assert_eq!(Arc::strong_count(&exchanges), 2);
+        drop(runtime);
+        assert_eq!(Arc::strong_count(&exchanges), 1);
+    }
+}

@@ -1,0 +1,79 @@
+//! HTTP requests of guests: through the host's dialer, never through the operating system.
+
+mod client;
+
+use std::sync::{Arc, Weak};
+
+use coracle_api::annotations::outgoing::Transport;
+use http::uri::Scheme;
+use http::{Request, Response};
+use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
+
+pub(crate) use self::client::HttpClient;
+use crate::wasi::sockets::GuestNetwork;
+
+/// The longest host of a request, in bytes: that of a DNS name with its final dot.
+const HOST_MAX: usize = 254;
+
+type Worker = Box<dyn Future<Output = Result<(), Error>> + Send>;
+type Sent = Result<(Response<WasiBody>, Worker), Error>;
+
+impl WasiHttpHooks for GuestNetwork {
+    /// Inside a cluster, a URL without a scheme means plain HTTP.
+    fn default_scheme(&mut self) -> Option<Scheme> {
+        Some(Scheme::HTTP)
+    }
+
+    fn send_request(
+        &mut self,
+        request: Request<WasiBody>,
+        options: Option<RequestOptions>,
+        _response_failed: Worker,
+    ) -> Box<dyn Future<Output = Sent> + Send> {
+        Box::new(send(self.clone(), request, options.unwrap_or_default()))
+    }
+}
+
+async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: RequestOptions) -> Sent {
+    if let Some(component) = &net.platform.hosts.component {
+        let (mut head, body) = request.into_parts();
+        let route = component.routing.router.outgoing(component.index, &mut head).map_err(|why| {
+            net.platform.log.line(&format!("coracle: {why}"));
+            Error::HttpRequestDenied
+        })?;
+        request = Request::from_parts(head, body);
+        if let Some(route) = route {
+            // The permit also bounds a component that calls itself without an end.
+            let permit = net.pod.socket().ok_or(Error::ConnectionLimitReached)?;
+            let running = component.routing.running.get().and_then(Weak::upgrade).ok_or(Error::ConnectionRefused)?;
+            let response = client::within_timeouts(running.call(route, request), options, permit).await?;
+            return Ok((response, Box::new(std::future::ready(Ok(())))));
+        }
+    }
+    let (to, is_tls) = client::destination(request.uri())
+        .filter(|(to, _)| to.host.len() <= HOST_MAX)
+        .ok_or(Error::HttpRequestUriInvalid)?;
+    let transport = if is_tls { Transport::Https } else { Transport::Http };
+    let is_own = to.host == "localhost" || to.host.parse().is_ok_and(|address| net.pod.side(address).is_some());
+    if !is_own && !net.platform.hosts.allows_request(transport, &to.host, to.port) {
+        return Err(Error::HttpRequestDenied);
+    }
+    // A request holds buffers of the host, as a socket does.
+    let permit = net.pod.socket().ok_or(Error::ConnectionLimitReached)?;
+    let client = net
+        .platform
+        .http
+        .get_or_init(|| HttpClient::new(Arc::clone(&net.host), net.uid.clone(), net.pod.files.clone(), net.io.clone()));
+    match client.send(request, options, permit).await {
+        // The client drives the connection, because it outlives the request.
+        Ok(response) => Ok((response, Box::new(std::future::ready(Ok(()))))),
+        Err(failure) => {
+            if let Some(why) = failure.explanation {
+                net.platform
+                    .log
+                    .line(&format!("coracle: the request to https://{}:{} failed: {why}", to.host, to.port));
+            }
+            Err(failure.error)
+        }
+    }
+}

@@ -1,0 +1,716 @@
+//! Instances of a `wasi:http` 0.3 service: each answers many requests, several at one time, and goes when it has nothing to do.
+//!
+//! Requests wait in one queue for a free instance, which is idle or waiting. The pool adds an instance if none is free, or if a
+//! free one is busy again at the end of its slice. An instance whose client leaves early takes no more requests, because the
+//! runtime cannot cancel that work alone. It ends when its tasks have ended, within [`LINGER_MAX`].
+//!
+//! Requests of one instance take turns only where the guest lets them: one that computes for long holds up those that its instance has taken.
+//!
+//! `wasmtime_wasi_http::handler::ProxyHandler` has a similar queue. In version 48 it cannot replace this module:
+//!
+//! - Its private `start_worker` passes each instance's future to `tokio::spawn`, and no hook surrounds a poll. The runtime needs that future
+//!   inside `Sliced`, which charges its CPU time and moves it to another thread when it spins.
+//! - Its worker stays available when a guest waits and then spins, so new requests queue behind that guest.
+//! - Its worker runs a queued request even if the client has left.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use http::{Request, Response};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+use wasmtime::component::Accessor;
+use wasmtime::{AsContextMut as _, Store};
+use wasmtime_wasi_http::p3::bindings::http::types::ErrorCode;
+use wasmtime_wasi_http::p3::bindings::{Service, ServicePre};
+use wasmtime_wasi_http::{WasiBody, WasiHttpView as _, p3};
+
+use crate::container::guest::{Guest, charge_fuel, charge_last_fuel};
+use crate::cpu::slices;
+use crate::cpu::wakes::Notes;
+use crate::http::exchange::Asked;
+
+/// Requests that an instance answers in its life, as in `wasmtime serve`.
+const REQUESTS_MAX: usize = 128;
+/// The concurrent requests of an instance, as in `wasmtime serve`.
+const AT_ONCE_MAX: usize = 16;
+/// How long one stays that has nothing to do: the same.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+/// How long the tasks of answered requests may go on after a client has left early and no other client remains. Without a bound, a guest that
+/// ignores failed writes would keep an instance for each such client.
+const LINGER_MAX: Duration = Duration::from_mins(5);
+/// The time slices that an instance may use up before its queued requests go to another instance. Where the machine is busy, a thread that
+/// comes late uses up one or two.
+const USED_UP_MAX: u32 = 5;
+
+/// Turns for which an instance counts as one with several requests after it last had more than one. Between two of them there may be one, or none.
+const CROWDED_TURNS: u32 = 16;
+
+/// The instances of a service, and the requests that none of them has taken yet. These are bounded by the service's connections and streams.
+#[derive(Debug, Default)]
+pub(crate) struct Pool(Mutex<Waiting>);
+
+#[derive(Default)]
+struct Waiting {
+    requests: VecDeque<Job>,
+    /// Instances that take the next request. The last one was busy last: its memory is at hand.
+    free: Vec<Arc<Worker>>,
+}
+
+impl fmt::Debug for Waiting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Waiting").field("requests", &self.requests.len()).field("free", &self.free).finish()
+    }
+}
+
+/// The pool's handle to an instance.
+#[derive(Debug, Default)]
+pub(crate) struct Worker {
+    load: Mutex<Load>,
+    /// The guest was seen to wait since it took its last request.
+    waits: AtomicBool,
+    /// The instance trapped or was ended from outside.
+    has_failed: AtomicBool,
+    /// It has answered a request since it last had no task, so a task of that request may run.
+    has_answered: AtomicBool,
+    /// Signals that no client waits for the instance's remaining work.
+    abandoned: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Load {
+    /// The open requests.
+    taken: usize,
+    /// Requests in its life.
+    given: usize,
+    /// It takes no more.
+    closed: bool,
+    /// A client left before the end of its answer.
+    left: bool,
+    /// It has left the queue to other instances since it could last take a request.
+    withdrawn: bool,
+    waker: Option<Waker>,
+}
+
+/// A request, with the channel for its answer and the instance that took it.
+pub(crate) struct Job {
+    request: Request<Asked>,
+    answer: oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>,
+    location: Arc<Location>,
+}
+
+/// An instance's next action.
+#[expect(clippy::large_enum_variant, reason = "it is taken apart at once")]
+enum Next {
+    /// It begins with a request.
+    Take(Job),
+    /// The instance continues its current work.
+    GoOn,
+    /// The instance continues, and the pool needs another.
+    CallAnother,
+}
+
+/// Where a request is.
+#[derive(Debug, Default)]
+struct Location(Mutex<At>);
+
+#[derive(Debug, Default)]
+enum At {
+    #[default]
+    Queue,
+    Instance(Arc<Worker>),
+    /// The request was cancelled or taken.
+    Nowhere,
+}
+
+impl Location {
+    fn lock(&self) -> MutexGuard<'_, At> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The client's end of a request.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    location: Arc<Location>,
+    answer: oneshot::Receiver<Result<Response<WasiBody>, ErrorCode>>,
+    /// It was answered to the end.
+    finished: bool,
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let at = std::mem::replace(&mut *self.location.lock(), At::Nowhere);
+        if let At::Instance(worker) = at {
+            worker.leave(self.finished);
+        }
+    }
+}
+
+impl Worker {
+    fn load(&self) -> MutexGuard<'_, Load> {
+        self.load.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The client of a request is gone.
+    fn leave(&self, finished: bool) {
+        let mut load = self.load();
+        let was_full = load.taken == AT_ONCE_MAX;
+        load.taken -= 1;
+        load.left |= !finished;
+        load.closed |= load.left;
+        if load.left && load.taken == 0 {
+            self.abandoned.notify_one();
+        }
+        if was_full || load.closed {
+            load.wake();
+        }
+    }
+
+    /// Takes no more requests; false while some are open.
+    fn close_if_idle(&self) -> bool {
+        let mut load = self.load();
+        load.closed |= load.taken == 0;
+        load.taken == 0
+    }
+
+    fn is_closed(&self) -> bool {
+        self.load().closed
+    }
+
+    /// Completes when the instance must end because its clients have left. Gives a line for the log if tasks of answered requests may end with it.
+    pub(crate) async fn abandoned(&self) -> Option<String> {
+        self.abandoned.notified().await;
+        if !self.has_answered.load(Ordering::Acquire) {
+            return None;
+        }
+        tokio::time::sleep(LINGER_MAX).await;
+        Some(format!("coracle: the node ends an instance whose tasks still run {LINGER_MAX:?} after its last client"))
+    }
+}
+
+impl Load {
+    fn have_room(&self) -> bool {
+        !self.closed && self.taken < AT_ONCE_MAX
+    }
+
+    fn take(&mut self) {
+        self.taken += 1;
+        self.given += 1;
+        self.closed |= self.given >= REQUESTS_MAX;
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+impl Waiting {
+    /// Wakes an instance for the waiting requests. True if requests wait and no instance is free.
+    fn call(&self) -> bool {
+        if self.requests.is_empty() {
+            return false;
+        }
+        self.free.last().is_none_or(|worker| {
+            worker.load().wake();
+            false
+        })
+    }
+
+    /// Leaves the queue to the other instances. True if the pool then needs another. An instance does this once,
+    /// or each of its polls would add an instance until the first new one has started.
+    fn withdraw(&self, worker: &Worker) -> bool {
+        let withdrawn = std::mem::replace(&mut worker.load().withdrawn, true);
+        !withdrawn && self.call()
+    }
+
+    fn forget(&mut self, worker: &Arc<Worker>) {
+        if let Some(at) = self.free.iter().rposition(|free| Arc::ptr_eq(free, worker)) {
+            self.free.remove(at);
+        }
+    }
+}
+
+impl Pool {
+    fn lock(&self) -> MutexGuard<'_, Waiting> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Leaves a request to the next instance that is free; true where there should be another instance.
+    pub(crate) fn ask(&self, request: Request<Asked>) -> (Ticket, bool) {
+        let (answer, answered) = oneshot::channel();
+        let location = Arc::<Location>::default();
+        let ticket = Ticket { location: Arc::clone(&location), answer: answered, finished: false };
+        let mut waiting = self.lock();
+        waiting.requests.push_back(Job { request, answer, location });
+        (ticket, waiting.call())
+    }
+
+    /// Whether there is more than one request that an instance is at or could take.
+    fn is_crowded(&self, worker: &Worker) -> bool {
+        let waiting = self.lock();
+        waiting.requests.len() + worker.load().taken > 1
+    }
+
+    /// Whether there are requests and no instance that is free.
+    pub(crate) fn is_short(&self) -> bool {
+        self.lock().call()
+    }
+
+    /// An instance's next action, given whether it may take a request.
+    fn next(&self, worker: &Arc<Worker>, may_take: bool) -> Next {
+        let mut waiting = self.lock();
+        waiting.forget(worker);
+        let mut load = worker.load();
+        if !may_take || !load.have_room() {
+            drop(load);
+            return if waiting.withdraw(worker) { Next::CallAnother } else { Next::GoOn };
+        }
+        load.withdrawn = false;
+        while let Some(job) = waiting.requests.pop_front() {
+            let mut at = job.location.lock();
+            if matches!(*at, At::Nowhere) {
+                continue;
+            }
+            *at = At::Instance(Arc::clone(worker));
+            drop(at);
+            load.take();
+            worker.waits.store(false, Ordering::Release);
+            return Next::Take(job);
+        }
+        drop(load);
+        worker.waits.store(true, Ordering::Release);
+        waiting.free.push(Arc::clone(worker));
+        Next::GoOn
+    }
+
+    /// An instance is gone, or at work for longer; true where there should be another.
+    fn lose(&self, worker: &Arc<Worker>) -> bool {
+        let mut waiting = self.lock();
+        waiting.forget(worker);
+        waiting.withdraw(worker)
+    }
+
+    /// Fails all waiting requests, because no instance can start.
+    pub(crate) fn refuse(&self) {
+        let refused = std::mem::take(&mut self.lock().requests);
+        drop(refused);
+    }
+}
+
+impl Ticket {
+    /// The instance's response; `None`: it ended without an answer.
+    pub(crate) async fn answer(mut self, is_head: bool) -> Option<Result<Response<WasiBody>, ErrorCode>> {
+        match (&mut self.answer).await {
+            Ok(Ok(response)) => {
+                // The server reads no body of such a response.
+                self.finished = is_head || matches!(response.status().as_u16(), 204 | 304) || is_whole(response.body());
+                Some(Ok(response.map(|body| Taken { body, ticket: self }.boxed_unsync())))
+            }
+            Ok(Err(code)) => {
+                self.finished = true;
+                Some(Err(code))
+            }
+            Err(_) => None,
+        }
+    }
+}
+
+/// Whether a client has all of a body. The server stops reading at `content-length`, and that is no client that leaves.
+fn is_whole(body: &WasiBody) -> bool {
+    body.is_end_stream() || body.size_hint().exact() == Some(0)
+}
+
+/// The body of an answer, and the ticket until it was taken.
+struct Taken {
+    body: WasiBody,
+    ticket: Ticket,
+}
+
+impl Body for Taken {
+    type Data = Bytes;
+    type Error = <WasiBody as Body>::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        // wasmtime ends the body of a dropped instance as if it were complete.
+        if frame.is_none()
+            && matches!(&*self.ticket.location.lock(), At::Instance(worker) if worker.has_failed.load(Ordering::Acquire))
+        {
+            return Poll::Ready(Some(Err(wasmtime_wasi_http::Error::HttpResponseIncomplete)));
+        }
+        self.ticket.finished |= frame.is_none() || is_whole(&self.body);
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A guest's future that says when it waits, and when it no longer does.
+pub(crate) struct Seen<F, B> {
+    guest: Pin<Box<F>>,
+    worker: Arc<Worker>,
+    service: B,
+    notes: Notes,
+    /// Slices that it used up since it last waited.
+    used_up: u32,
+    /// Slices that ended for any reason since the guest last waited.
+    ended: u32,
+    /// Turns for which it still counts as one with several requests.
+    crowded: u32,
+}
+
+impl<F, B: Busy> Seen<F, B> {
+    pub(crate) fn new(guest: F, worker: Arc<Worker>, service: B) -> Self {
+        Self { guest: Box::pin(guest), worker, service, notes: Notes::default(), used_up: 0, ended: 0, crowded: 0 }
+    }
+
+    /// Passes the queued requests to other instances, because this one has become busy.
+    fn give_up_requests(&self) {
+        if self.worker.waits.swap(false, Ordering::AcqRel) && self.service.pool().lose(&self.worker) {
+            self.service.more();
+        }
+    }
+}
+
+impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
+    type Output = F::Output;
+
+    /// A guest that wakes itself has more work. It continues until its slice ends, so its output leaves together. One that does not waits
+    /// for something: it is polled once more, so that it can take another request.
+    ///
+    /// Batched requests cost less each. So an instance with several requests yields to its thread's other tasks, which read requests. Other threads
+    /// look for work meanwhile. For a single request, that would only take the CPU from the answering thread.
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let is_crowded = self.service.pool().is_crowded(&self.worker);
+        self.crowded = if is_crowded { CROWDED_TURNS } else { self.crowded.saturating_sub(1) };
+        let mut has_worked = false;
+        loop {
+            let Self { guest, notes, .. } = &mut *self;
+            let polled = guest.as_mut().poll(&mut Context::from_waker(notes.begin(cx.waker())));
+            let was_woken = notes.end();
+            if polled.is_ready() {
+                return polled;
+            }
+            if was_woken {
+                let is_at_work = slices::is_interrupted();
+                if !slices::goes_on() {
+                    self.used_up = self.used_up.saturating_add(u32::from(is_at_work));
+                    self.ended = self.ended.saturating_add(1);
+                    if self.ended < USED_UP_MAX {
+                        slices::may_answer();
+                    }
+                    if self.used_up >= USED_UP_MAX {
+                        self.give_up_requests();
+                    }
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                has_worked = true;
+                continue;
+            }
+            (self.used_up, self.ended) = (0, 0);
+            if self.worker.waits.swap(true, Ordering::AcqRel) {
+                if has_worked && self.crowded > 0 {
+                    cx.waker().wake_by_ref();
+                }
+                return Poll::Pending;
+            }
+        }
+    }
+}
+
+/// A service as its instances see it.
+pub(crate) trait Busy: Send + Sync {
+    /// Its instances.
+    fn pool(&self) -> &Pool;
+    /// Makes another instance, if there may be one.
+    fn more(&self);
+}
+
+/// A service for tests, which counts how often another instance was wanted.
+#[cfg(test)]
+#[derive(Debug, Default)]
+pub(crate) struct Counted {
+    pool: Pool,
+    called: std::sync::atomic::AtomicUsize,
+}
+
+#[cfg(test)]
+impl Busy for Arc<Counted> {
+    fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    fn more(&self) {
+        self.called.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// An instance at work. However it ends, its queued requests go to other instances.
+pub(crate) struct AtWork<B: Busy> {
+    pub(crate) worker: Arc<Worker>,
+    pub(crate) service: B,
+}
+
+impl<B: Busy> Drop for AtWork<B> {
+    fn drop(&mut self) {
+        self.worker.load().closed = true;
+        if self.service.pool().lose(&self.worker) {
+            self.service.more();
+        }
+    }
+}
+
+/// Makes the instance, and has it answer until it goes.
+pub(crate) async fn work(
+    mut store: Store<Guest>,
+    service: ServicePre<Guest>,
+    worker: Arc<Worker>,
+    busy: impl Busy,
+) -> wasmtime::Result<()> {
+    let service = match service.instantiate_async(&mut store).await {
+        Ok(service) => service,
+        Err(error) => {
+            // Another one would fail, too.
+            busy.pool().refuse();
+            return Err(error);
+        }
+    };
+    let mut failing = Failing(Some(&worker));
+    let worked = store.run_concurrent(async |accessor| answer_all(accessor, &service, &worker, &busy).await).await;
+    charge_last_fuel(&store);
+    worked.flatten().inspect(|()| failing.disarm())
+}
+
+/// Marks an instance as failed when it is dropped, which happens before the store and its bodies are.
+struct Failing<'a>(Option<&'a Worker>);
+
+impl Failing<'_> {
+    fn disarm(&mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Failing<'_> {
+    fn drop(&mut self) {
+        if let Some(worker) = self.0 {
+            worker.has_failed.store(true, Ordering::Release);
+        }
+    }
+}
+
+async fn answer_all(
+    accessor: &Accessor<Guest>,
+    service: &Service,
+    worker: &Arc<Worker>,
+    busy: &impl Busy,
+) -> wasmtime::Result<()> {
+    let function = *service.wasi_http_handler().func_handle().func();
+    let mut under_way = FuturesUnordered::new();
+    // One timer serves the instance's whole life, and is checked when it fires.
+    let mut timer = pin!(tokio::time::sleep(IDLE_MAX));
+    let mut idle_since = None;
+    poll_fn(|cx| {
+        worker.load().waker = Some(cx.waker().clone());
+        loop {
+            if let Poll::Ready(Some(answered)) = under_way.poll_next_unpin(cx) {
+                answered?;
+                // It may live long and never end a time slice.
+                accessor.with(|mut access| charge_fuel(access.as_context_mut()))?;
+                continue;
+            }
+            let may_take = (under_way.is_empty() || worker.waits.load(Ordering::Acquire))
+                && accessor.poll_ready_for_concurrent_call(function, cx).is_ready();
+            match busy.pool().next(worker, may_take) {
+                Next::Take(job) => {
+                    idle_since = None;
+                    under_way.push(answer(accessor, service, worker, job));
+                    continue;
+                }
+                Next::GoOn => {}
+                Next::CallAnother => busy.more(),
+            }
+            if !under_way.is_empty() || accessor.poll_no_interesting_tasks(cx).is_pending() {
+                return Poll::Pending;
+            }
+            worker.has_answered.store(false, Ordering::Release);
+            let now = Instant::now();
+            let until = *idle_since.get_or_insert(now) + IDLE_MAX;
+            if worker.is_closed() || now >= until {
+                if worker.close_if_idle() {
+                    return Poll::Ready(Ok(()));
+                }
+                // A client still reads a response. Its end wakes an instance that takes no more requests.
+                idle_since = None;
+                if worker.is_closed() {
+                    return Poll::Pending;
+                }
+                continue;
+            }
+            ready!(timer.as_mut().poll(cx));
+            timer.as_mut().reset(until);
+        }
+    })
+    .await
+}
+
+/// Whether a request was read without trouble.
+type Sent = Pin<Box<dyn Future<Output = Result<(), wasmtime_wasi_http::Error>> + Send>>;
+
+/// Has the guest answer one request.
+async fn answer(accessor: &Accessor<Guest>, service: &Service, worker: &Worker, job: Job) -> wasmtime::Result<()> {
+    let Job { request, answer, .. } = job;
+    let (request, sent) = accessor.with(|mut access| {
+        let (request, sent) = p3::Request::from_http(access.data_mut().http().hooks, request);
+        (request, Box::pin(sent) as Sent)
+    });
+    let handled = service.handle(accessor, request).await?;
+    worker.has_answered.store(true, Ordering::Release);
+    match handled {
+        Ok(response) => {
+            let response = accessor.with(|mut access| response.into_http(&mut access, sent))?;
+            let _ = answer.send(Ok(response));
+        }
+        Err(code) => _ = answer.send(Err(code)),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request() -> Request<Asked> {
+        Request::new(Asked::default())
+    }
+
+    /// The job that a free worker takes.
+    fn takes(pool: &Pool, worker: &Arc<Worker>) -> Option<Job> {
+        match pool.next(worker, true) {
+            Next::Take(job) => Some(job),
+            Next::GoOn | Next::CallAnother => None,
+        }
+    }
+
+    #[test]
+    fn a_request_waits_for_an_instance_that_is_free_and_another_is_made_where_none_is() {
+        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let (_first, short) = pool.ask(request());
+        assert!(short);
+        assert!(takes(&pool, &worker).is_some() && takes(&pool, &worker).is_none());
+        // Now it waits for more.
+        let (_second, short) = pool.ask(request());
+        assert!(!short);
+        // It may be busy after all, and then the pool needs another.
+        assert!(matches!(pool.next(&worker, false), Next::CallAnother));
+        let other = Arc::<Worker>::default();
+        assert!(takes(&pool, &other).is_some() && !pool.is_short());
+    }
+
+    #[test]
+    fn a_busy_instance_asks_for_another_only_once_after_each_request() {
+        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let _tickets = [(); 3].map(|()| pool.ask(request()));
+        for _ in 0..2 {
+            assert!(takes(&pool, &worker).is_some());
+            assert!(matches!(pool.next(&worker, false), Next::CallAnother));
+            assert!(matches!(pool.next(&worker, false), Next::GoOn));
+        }
+        assert!(!pool.lose(&worker));
+        assert!(pool.lose(&Arc::default()), "the new instance has ended before it took the request");
+    }
+
+    #[test]
+    fn an_instance_is_at_sixteen_requests_and_answers_so_many_in_its_life() {
+        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let mut tickets = Vec::new();
+        for number in 1..=REQUESTS_MAX + 1 {
+            if tickets.len() == AT_ONCE_MAX {
+                let (_waits, _) = pool.ask(request());
+                assert!(takes(&pool, &worker).is_none());
+                let mut first: Ticket = tickets.remove(0);
+                first.finished = true;
+            }
+            tickets.push(pool.ask(request()).0);
+            assert_eq!(takes(&pool, &worker).is_some(), number <= REQUESTS_MAX, "{number}");
+        }
+        for ticket in &mut tickets {
+            ticket.finished = true;
+        }
+        assert!(!worker.close_if_idle());
+        drop(tickets);
+        assert!(worker.close_if_idle());
+    }
+
+    #[tokio::test]
+    async fn an_instance_whose_client_goes_away_ends_with_its_last_request() {
+        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let (gone, _) = pool.ask(request());
+        let (mut other, _) = pool.ask(request());
+        assert!(takes(&pool, &worker).is_some() && takes(&pool, &worker).is_some());
+        drop(gone);
+        assert!(worker.is_closed() && !worker.close_if_idle());
+        other.finished = true;
+        drop(other);
+        assert_eq!(worker.abandoned().await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_tasks_of_an_answered_request_get_their_time_and_the_log_tells_of_their_end() {
+        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let (gone, _) = pool.ask(request());
+        assert!(takes(&pool, &worker).is_some());
+        worker.has_answered.store(true, Ordering::Release);
+        drop(gone);
+        let left = Instant::now();
+        assert!(worker.abandoned().await.is_some());
+        assert!(left.elapsed() >= LINGER_MAX);
+    }
+
+    #[test]
+    fn a_request_whose_client_goes_away_before_it_is_taken_is_left_out() {
+        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        drop(pool.ask(request()));
+        assert!(takes(&pool, &worker).is_none() && !worker.is_closed());
+    }
+
+    #[test]
+    fn a_request_is_somebody_elses_where_the_instance_that_was_free_is_at_work_for_longer() {
+        let (service, worker) = (Arc::<Counted>::default(), Arc::<Worker>::default());
+        assert!(takes(&service.pool, &worker).is_none());
+        assert!(!service.pool.ask(request()).1);
+        let guest = poll_fn(|cx| {
+            assert!(slices::is_over());
+            cx.waker().wake_by_ref();
+            Poll::<()>::Pending
+        });
+        let mut guest = pin!(Seen::new(guest, Arc::clone(&worker), Arc::clone(&service)));
+        for called in [0, 0, 0, 0, 1, 1] {
+            assert!(guest.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            assert_eq!(service.called.load(Ordering::Relaxed), called);
+        }
+    }
+}

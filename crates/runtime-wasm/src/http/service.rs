@@ -1,0 +1,546 @@
+//! Serves `wasi:http` components over HTTP/1.1 and HTTP/2 on the container's ports. Each request gets a new instance (0.2) or a
+//! reused one (0.3, `reuse.rs`).
+
+mod components;
+mod outcome;
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_runtime::{ByteStream, Exit, HttpBody, OpenPort, Responder, Serving, Unserved};
+use coracle_sandbox::clients::Clients;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::server::conn::http1::{
+    Parts, {self},
+};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::task::AbortHandle;
+use wasmtime::Store;
+use wasmtime_wasi_http::p2::bindings::http::types::{ErrorCode, Scheme};
+use wasmtime_wasi_http::{WasiBody, WasiHttpView};
+
+use self::outcome::Outcome;
+use crate::compiler::program::{Code, Handler};
+use crate::container::guest::{Guest, charge_last_fuel};
+use crate::container::termination::Ending;
+use crate::container::{Container, asked, exit};
+use crate::cpu::slices::Sliced;
+use crate::cpu::wakes::Aside;
+use crate::http::exchange::{Asked, Exchanges, Source};
+use crate::http::http2::{
+    Admitted, {self},
+};
+use crate::http::read_ahead::Line;
+use crate::http::reuse;
+use crate::http::reuse::{AtWork, Busy, Pool, Seen, Worker};
+use crate::memory::permits::{Instances, Permit};
+use crate::network::{HttpService, pipe};
+use crate::shared::Shared;
+use crate::wasi::panics;
+
+/// The port of a service whose container names none.
+const DEFAULT_PORT: u16 = 8080;
+/// The most connections of one service at one time; each holds two buffers of 64 KiB at most.
+const CONNECTIONS_MAX: u32 = 1_024;
+/// The most requests of one service at one time over all its HTTP/2 connections.
+const STREAMS_MAX: usize = 1_024;
+
+/// The longest wait for a request head, including idle time. Other servers use the same value.
+const HEAD_MAX: Duration = Duration::from_secs(75);
+
+/// How long the end of a failed service waits for its connections to close.
+const CLOSE_MAX: Duration = Duration::from_secs(1);
+
+/// How a service treats its connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Serving,
+    /// Each connection ends after its current request.
+    Draining,
+    /// Everything ends now.
+    Closed,
+}
+
+/// A running service.
+pub(crate) struct Service {
+    shared: Arc<Shared>,
+    container: Arc<Container>,
+    /// The instances of a handler that are reused.
+    pool: Pool,
+    /// The components of an application. They have no ports, and share this service's permits, phase and end.
+    components: Vec<Arc<Service>>,
+    instances: Arc<Instances>,
+    /// A task is waiting for the permit of another instance.
+    waits_for_permit: AtomicBool,
+    phase: watch::Sender<Phase>,
+    connections: Arc<Semaphore>,
+    clients: Arc<Clients>,
+    streams: Arc<Semaphore>,
+    /// Its ports in the network of another runtime's sandbox, until it listens no more.
+    outside: Mutex<Vec<OpenPort>>,
+    /// A request ended in a way that ends the container.
+    fatal: watch::Sender<Option<Exit>>,
+}
+
+impl std::fmt::Debug for Service {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Service").field("container", self.container.id()).finish_non_exhaustive()
+    }
+}
+
+/// Serves until the container is asked to end.
+pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> Exit {
+    let service = Service {
+        shared: Arc::clone(shared),
+        container: Arc::clone(container),
+        pool: Pool::default(),
+        components: Vec::new(),
+        instances: Arc::new(Instances::new(&shared.instances)),
+        waits_for_permit: AtomicBool::new(false),
+        phase: watch::Sender::new(Phase::Serving),
+        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)),
+        clients: Arc::default(),
+        streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+        outside: Mutex::default(),
+        fatal: watch::Sender::new(None),
+    }
+    .with_components();
+    let ports = if container.ports.is_empty() { vec![DEFAULT_PORT] } else { container.ports.clone() };
+    let pod = &container.id().pod;
+    match shared.network.serve(&*shared.host, pod, &ports, &service) {
+        Ok(outside) => {
+            *service.outside() = outside;
+            container.environment.platform.serves();
+        }
+        Err(port) => {
+            let message = format!("listen tcp :{port}: bind: address already in use");
+            container.stderr(shared).line(&message);
+            return exit::failed(&message);
+        }
+    }
+    let served = Served(service);
+    served.0.serve_to_the_end().await
+}
+
+/// A guard that releases a service's ports. The network and the service would otherwise keep each other alive.
+struct Served(Arc<Service>);
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        self.0.unserve();
+        self.0.close();
+    }
+}
+
+impl HttpService for Service {
+    fn connect(self: Arc<Self>, from: Option<SocketAddr>) -> Option<ByteStream> {
+        let counted = self.clients.enter(from)?;
+        let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
+        let exchanges = Arc::<Exchanges>::default();
+        let (theirs, ours) = pipe::pair(&exchanges);
+        let left = Arc::clone(&exchanges);
+        let left = Aside::new(async move { left.left().await });
+        let connection = Arc::clone(&self).connection(ours, from, left, exchanges);
+        self.shared.services.spawn(async move {
+            drop(connection.await);
+            drop(counted);
+            drop(permit);
+        });
+        Some(theirs)
+    }
+
+    fn take(self: Arc<Self>, client: ByteStream, from: Option<SocketAddr>) -> Result<Serving, ByteStream> {
+        let Some(counted) = self.clients.enter(from) else { return Err(client) };
+        let Ok(permit) = Arc::clone(&self.connections).try_acquire_owned() else { return Err(client) };
+        let line = Line::new(client);
+        let broken = line.broken();
+        let connection = Arc::clone(&self).connection(line, from, broken, Arc::default());
+        let task = self.shared.services.spawn(async move {
+            let drained = connection.await;
+            drop(counted);
+            drop(permit);
+            let (line, begun) = drained?;
+            let (client, rest) = line.give_back()?;
+            Some(Unserved { client, sent: [&begun[..], &rest].concat() })
+        });
+        // Dropping this future ends the connection.
+        let guard = AbortOnDrop(Some(task.abort_handle()));
+        Ok(Box::pin(async move {
+            let ended = task.await;
+            guard.keep();
+            ended.ok().flatten()
+        }))
+    }
+
+    /// The request counts as a connection, so the service waits for it when it ends.
+    fn responder(self: Arc<Self>, from: Option<SocketAddr>) -> Option<Responder> {
+        let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
+        Some(Box::new(move |request| {
+            Box::pin(async move {
+                let is_head = request.method() == http::Method::HEAD;
+                let request = request.map(|body| Arc::<Exchanges>::default().request(Source::Caller(body)));
+                let response = Admitted::response(self.respond(request, from).await, is_head, Some(permit));
+                response.map(|body| Box::pin(body) as HttpBody)
+            })
+        }))
+    }
+
+    fn close(&self) {
+        self.phase.send_replace(Phase::Closed);
+    }
+}
+
+impl Service {
+    async fn serve_to_the_end(&self) -> Exit {
+        let ending = tokio::select! {
+            ending = asked(&self.container, Ending::Interrupt) => ending,
+            exit = self.failed() => {
+                // Each open request writes its path to the log before the log ends.
+                self.unserve();
+                self.close();
+                let _ = tokio::time::timeout(CLOSE_MAX, self.connections.acquire_many(CONNECTIONS_MAX)).await;
+                return exit;
+            }
+        };
+        if ending == Ending::Kill {
+            return exit::killed();
+        }
+        self.unserve();
+        self.phase.send_replace(Phase::Draining);
+        tokio::select! {
+            _ = self.connections.acquire_many(CONNECTIONS_MAX) => exit::code(0),
+            _ = asked(&self.container, Ending::Kill) => exit::killed(),
+            exit = self.failed() => exit,
+        }
+    }
+
+    fn outside(&self) -> MutexGuard<'_, Vec<OpenPort>> {
+        self.outside.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn unserve(&self) {
+        // Close the outside ports first, or a new client would loop back to them.
+        self.outside().clear();
+        self.shared.network.unserve(&self.container.id().pod, self);
+    }
+
+    async fn failed(&self) -> Exit {
+        let mut fatal = self.fatal.subscribe();
+        let exit = fatal.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
+        match exit {
+            Some(exit) => exit,
+            // The sender is in `self`: this is not reached.
+            None => std::future::pending().await,
+        }
+    }
+
+    async fn reached(&self, phase: Phase) {
+        let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
+    }
+
+    /// Serves one connection. Returns the stream and its buffered bytes if the service ended before it began that request.
+    async fn connection<S>(
+        self: Arc<Self>,
+        stream: S,
+        from: Option<SocketAddr>,
+        mut left: impl Future<Output = ()> + Unpin,
+        exchanges: Arc<Exchanges>,
+    ) -> Option<(S, Bytes)>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let service = service_fn(|request: Request<Incoming>| {
+            let (service, exchange) = (Arc::clone(&self), exchanges.begin(&request));
+            let request = request.map(|body| exchanges.request(Source::Connection(body)));
+            // Boxed, because only an `Unpin` connection gives its stream back.
+            Box::pin(async move { Ok::<_, Infallible>(exchange.response(service.respond(request, from).await)) })
+        });
+        let mut builder = http1::Builder::new();
+        builder.half_close(true).timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
+        let mut connection = builder.serve_connection(TokioIo::new(stream), service);
+        // A client's end of file may be a half-close, and hyper never learns of the full close.
+        let ended = tokio::select! {
+            biased;
+            () = &mut left => return None,
+            ended = poll_fn(|cx| connection.poll_without_shutdown(cx)) => Some(ended),
+            () = Aside::new(self.reached(Phase::Draining)) => None,
+        };
+        if ended.is_none() {
+            exchanges.drain();
+            Pin::new(&mut connection).graceful_shutdown();
+            tokio::select! {
+                biased;
+                () = &mut left => return None,
+                _ = poll_fn(|cx| connection.poll_without_shutdown(cx)) => {}
+                () = Aside::new(self.reached(Phase::Closed)) => return None,
+            }
+        }
+        let Parts { io, read_buf, .. } = connection.into_parts();
+        let mut stream = io.into_inner();
+        if exchanges.are_drained() {
+            return Some((stream, read_buf));
+        }
+        if ended.is_some_and(|ended| ended.is_err()) && read_buf.starts_with(http2::PREFACE) {
+            // Boxed, so that other connections have no room for it.
+            Box::pin(self.http2_connection(read_buf, stream, from)).await;
+        } else {
+            let _ = stream.shutdown().await;
+        }
+        None
+    }
+
+    /// Serves a connection in HTTP/2. When the service ends, `GOAWAY` sends the client's next requests to a new connection.
+    async fn http2_connection(
+        self: &Arc<Self>,
+        read: Bytes,
+        stream: impl AsyncRead + AsyncWrite,
+        from: Option<SocketAddr>,
+    ) {
+        let service = service_fn(|mut request: Request<Incoming>| {
+            let service = Arc::clone(self);
+            async move {
+                let is_head = request.method() == http::Method::HEAD;
+                let permit = Arc::clone(&service.streams).try_acquire_owned().ok();
+                http2::join_cookies(request.headers_mut());
+                let response = match permit {
+                    Some(_) => service.respond(request.map(Asked::of_stream), from).await,
+                    None => plain(StatusCode::SERVICE_UNAVAILABLE, "the service has too many open requests\n"),
+                };
+                Ok::<_, Infallible>(Admitted::response(response, is_head, permit))
+            }
+        });
+        let mut connection = pin!(http2::server().serve_connection(http2::rewound(read, stream), service));
+        tokio::select! {
+            _ = connection.as_mut() => return,
+            () = Aside::new(self.reached(Phase::Draining)) => connection.as_mut().graceful_shutdown(),
+        }
+        tokio::select! {
+            _ = connection => {}
+            () = Aside::new(self.reached(Phase::Closed)) => {}
+        }
+    }
+
+    /// Answers one request.
+    async fn respond(self: &Arc<Self>, request: Request<Asked>, from: Option<SocketAddr>) -> Response<WasiBody> {
+        if request.uri().authority().is_none() && !request.headers().contains_key(http::header::HOST) {
+            return plain(StatusCode::BAD_REQUEST, "the request names no host\n");
+        }
+        self.container.account.requests.fetch_add(1, Ordering::Relaxed);
+        if let Some(application) = &self.container.application {
+            // Boxed, so that the requests of other services have no room for it.
+            Box::pin(self.respond_by_route(application, request, from)).await
+        } else if self.reuses_instances() {
+            self.respond_among_others(request).await
+        } else {
+            self.respond_alone(request, None).await
+        }
+    }
+
+    fn reuses_instances(&self) -> bool {
+        matches!(self.container.program.code().handler(), Some(Handler::Wasi3(_)))
+    }
+
+    /// Answers one request with an instance that answers others, too.
+    async fn respond_among_others(self: &Arc<Self>, mut request: Request<Asked>) -> Response<WasiBody> {
+        if !name_host(&mut request) {
+            return plain(StatusCode::BAD_REQUEST, "invalid Host header\n");
+        }
+        let is_head = request.method() == http::Method::HEAD;
+        let outcome = Outcome::of(self, &request);
+        let (ticket, is_short) = self.pool.ask(request);
+        if is_short {
+            self.more();
+        }
+        outcome.answer(ticket.answer(is_head).await)
+    }
+
+    /// Starts an instance that answers many requests.
+    fn start(self: &Arc<Self>, permit: Permit) {
+        let code = self.container.program.code();
+        let Some(Handler::Wasi3(handler)) = code.handler() else { return self.pool.refuse() };
+        let store = match self.container.store(&code, &self.shared) {
+            Ok(store) => store,
+            Err(error) => {
+                self.broken(&error);
+                return self.pool.refuse();
+            }
+        };
+        let worker = Arc::<Worker>::default();
+        let guest = reuse::work(store, handler.clone(), Arc::clone(&worker), Arc::clone(self));
+        let guest = Arc::clone(self).noting(guest, permit);
+        let guest = Seen::new(guest, Arc::clone(&worker), Arc::clone(self));
+        let guest = Sliced::new(guest, Arc::clone(&self.container.account), self.shared.slicing.clone());
+        let at_work = AtWork { worker, service: Arc::clone(self) };
+        self.shared.services.spawn(async move {
+            let AtWork { worker, service } = &at_work;
+            tokio::select! {
+                biased;
+                () = Aside::new(service.reached(Phase::Closed)) => {}
+                overdue = Aside::new(worker.abandoned()) => if let Some(why) = overdue {
+                    service.container.stderr(&service.shared).line(&why);
+                },
+                () = guest => {}
+            }
+        });
+    }
+
+    /// Answers one request with an instance of its own. Without a permit it waits for one.
+    async fn respond_alone(self: &Arc<Self>, request: Request<Asked>, permit: Option<Permit>) -> Response<WasiBody> {
+        let permit = if permit.is_some() { permit } else { self.instances.acquire().await };
+        let Some(permit) = permit else {
+            return plain(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down\n");
+        };
+        let (code, outcome) = (self.container.program.code(), Outcome::of(self, &request));
+        let (sender, receiver) = oneshot::channel();
+        let store = match self.container.store(&code, &self.shared) {
+            Ok(store) => store,
+            Err(error) => return self.broken(&error),
+        };
+        let guest = Arc::clone(self).noting(handle(store, code, request, sender), permit);
+        let guest = Sliced::new(guest, Arc::clone(&self.container.account), self.shared.slicing.clone());
+        let service = Arc::clone(self);
+        let task = self.shared.services.spawn(async move {
+            tokio::select! {
+                biased;
+                () = Aside::new(service.reached(Phase::Closed)) => {}
+                () = guest => {}
+            }
+        });
+        // A client that goes away before its answer takes the guest with it.
+        let guard = AbortOnDrop(Some(task.abort_handle()));
+        let answer = receiver.await.ok();
+        if answer.is_some() {
+            guard.keep();
+        }
+        outcome.answer(answer)
+    }
+
+    /// Runs an instance and records its failure here, because the waiting client may leave at once.
+    async fn noting(self: Arc<Self>, guest: impl Future<Output = wasmtime::Result<()>>, _permit: Permit) {
+        if let Err(error) = panics::caught(guest).await {
+            self.broken(&error);
+        }
+    }
+
+    /// Notes how a request failed: in the log, in an Event, and as the container's end if it was over a limit.
+    fn broken(&self, error: &wasmtime::Error) -> Response<WasiBody> {
+        self.container.stderr(&self.shared).line(&format!("a request failed: {}", exit::explanation(error)));
+        self.container.report_trap(error);
+        if let Some(exit) = exit::over_a_limit(error) {
+            self.fatal.send_replace(Some(exit));
+        }
+        plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest failed\n")
+    }
+}
+
+impl Busy for Arc<Service> {
+    fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    /// Where the node runs as many instances as it may, the next one that ends makes room.
+    fn more(&self) {
+        if *self.phase.borrow() == Phase::Closed {
+            return self.pool.refuse();
+        }
+        if let Some(permit) = self.instances.try_acquire() {
+            return self.start(permit);
+        }
+        if self.waits_for_permit.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let service = Arc::clone(self);
+        self.shared.services.spawn(async move {
+            let permit = tokio::select! {
+                permit = service.instances.acquire() => permit,
+                () = service.reached(Phase::Closed) => None,
+            };
+            service.waits_for_permit.store(false, Ordering::Release);
+            match permit {
+                Some(permit) if service.pool.is_short() => service.start(permit),
+                Some(_) => {}
+                None => service.pool.refuse(),
+            }
+        });
+    }
+}
+
+struct AbortOnDrop(Option<AbortHandle>);
+
+impl AbortOnDrop {
+    fn keep(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        if let Some(task) = &self.0 {
+            task.abort();
+        }
+    }
+}
+
+type Answer = oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>;
+
+/// The instance of one request. Unless its handler returned, dropping it cuts the answer, so that the client can tell.
+struct Handling {
+    store: Store<Guest>,
+    has_returned: bool,
+}
+
+impl Drop for Handling {
+    fn drop(&mut self) {
+        charge_last_fuel(&self.store);
+        if !self.has_returned {
+            self.store.data_mut().abort_bodies();
+        }
+    }
+}
+
+async fn handle(store: Store<Guest>, code: Arc<Code>, request: Request<Asked>, answer: Answer) -> wasmtime::Result<()> {
+    let Some(Handler::Wasi2(handler)) = code.handler() else {
+        return Err(wasmtime::Error::msg("the program has no handler of WASI 0.2"));
+    };
+    let mut handling = Handling { store, has_returned: false };
+    let Handling { store, has_returned } = &mut handling;
+    let request = store.data_mut().http().new_incoming_request(Scheme::Http, request)?;
+    let out = store.data_mut().http().new_response_outparam(answer)?;
+    let proxy = handler.instantiate_async(&mut *store).await?;
+    proxy.wasi_http_incoming_handler().call_handle(store, request, out).await?;
+    *has_returned = true;
+    Ok(())
+}
+
+/// Puts the host that a request names into its address, where handlers of 0.3 look for it; false for an invalid host.
+fn name_host(request: &mut Request<Asked>) -> bool {
+    let mut parts = request.uri().clone().into_parts();
+    parts.scheme.get_or_insert(http::uri::Scheme::HTTP);
+    if parts.authority.is_none() {
+        let host = request.headers().get(http::header::HOST);
+        parts.authority = host.and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
+    }
+    match http::Uri::from_parts(parts) {
+        Ok(uri) => *request.uri_mut() = uri,
+        Err(_) => return false,
+    }
+    true
+}
+
+fn plain(status: StatusCode, text: &'static str) -> Response<WasiBody> {
+    let body = Full::new(Bytes::from_static(text.as_bytes())).map_err(|never| match never {}).boxed_unsync();
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response
+}

@@ -1,0 +1,46 @@
+//! Probes, made through the same ports and the same dialer as everything else.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::Uid;
+use coracle_runtime::{Connecting, Destination, ProbeAction, ProbeResult, SessionKind, SessionSpec};
+
+use crate::exec::session;
+use crate::shared::Shared;
+
+/// The target of a probe.
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) pod: Uid,
+    pub(crate) container: String,
+    pub(crate) address: IpAddr,
+}
+
+impl Target {
+    fn connect(&self, shared: &Arc<Shared>, host: Option<&str>, port: u16) -> Connecting {
+        match host {
+            Some(host) => shared.host.connect(&self.pod, Destination { host: host.to_owned(), port }),
+            None => shared.network.connect(&*shared.host, &self.pod, (self.address, port).into(), None),
+        }
+    }
+}
+
+/// Makes a probe.
+pub(crate) async fn probe(shared: Arc<Shared>, target: Target, action: ProbeAction, timeout: Duration) -> ProbeResult {
+    if let ProbeAction::Exec { command } = action {
+        let spec = SessionSpec {
+            pod: target.pod,
+            container: target.container,
+            kind: SessionKind::Exec(command),
+            stdin: false,
+            stdout: true,
+            stderr: true,
+            tty: false,
+        };
+        return session::probe(shared, spec, timeout).await;
+    }
+    let connect = |host: Option<&str>, port| target.connect(&shared, host, port);
+    coracle_probe::probe(&connect, target.address, action, timeout).await
+}

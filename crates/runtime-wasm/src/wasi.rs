@@ -1,0 +1,13 @@
+//! What guests can import: WASI's files, sockets and streams, and the interfaces of the host.
+
+pub(crate) mod allowed_hosts;
+pub(crate) mod builtin;
+pub(crate) mod environment;
+pub(crate) mod filesystem;
+pub(crate) mod interface;
+pub(crate) mod linker;
+pub(crate) mod missing;
+pub(crate) mod offers;
+pub(crate) mod panics;
+pub(crate) mod sockets;
+pub(crate) mod stdio;

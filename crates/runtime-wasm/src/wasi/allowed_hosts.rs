@@ -1,0 +1,96 @@
+//! Holds a container's requests, sockets and lookups to the hosts that its pod allows, and a component's sockets to those of its router.
+
+use std::collections::VecDeque;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts, Transport};
+use coracle_runtime::ContainerSpec;
+
+use crate::http::application::SocketUse;
+use crate::http::membership::Membership;
+use crate::wasi::stdio::Log;
+
+/// How many results of lookups a container remembers. A new one replaces the oldest.
+const RESOLVED_MAX: usize = 256;
+
+/// The filter of one container. WASI's errors have no text, so it explains each refusal in the container's log.
+pub(crate) struct HostFilter {
+    /// `None` allows every host.
+    allowed: Option<AllowedHosts>,
+    /// `None`: the container is no application.
+    pub(crate) component: Option<Arc<Membership>>,
+    /// A socket connects to an address, so the filter must know which names led there.
+    resolved: Mutex<VecDeque<(IpAddr, String)>>,
+    log: Log,
+}
+
+impl HostFilter {
+    /// The error names a malformed annotation.
+    pub(crate) fn new(spec: &ContainerSpec, component: Option<Arc<Membership>>, log: Log) -> Result<Self, String> {
+        let allowed = spec.pod.annotations.get(ALLOWED_HOSTS).map(|text| AllowedHosts::parse(text)).transpose();
+        let allowed = allowed.map_err(|why| format!("the pod's annotation {ALLOWED_HOSTS}: {why}"))?;
+        Ok(Self { allowed, component, resolved: Mutex::default(), log })
+    }
+
+    /// Whether the guest may send a request to a host outside the pod.
+    pub(crate) fn allows_request(&self, transport: Transport, host: &str, port: u16) -> bool {
+        let Some(allowed) = &self.allowed else { return true };
+        let scheme = if transport == Transport::Https { "https" } else { "http" };
+        allowed.allow(transport, host, port) || self.refuse(&format!("a request to {scheme}://{host}:{port}"))
+    }
+
+    /// Whether a socket may connect or send to an address outside the pod.
+    pub(crate) fn allows_socket(&self, to: SocketAddr) -> bool {
+        let Some(allowed) = &self.allowed else { return true };
+        let allow = |host: &str| allowed.allow(Transport::Socket, host, to.port());
+        let address = to.ip().to_canonical();
+        allow(&address.to_string())
+            || self.resolved().iter().any(|(found, name)| *found == address && allow(name))
+            || self.refuse(&format!("a socket to {to}"))
+    }
+
+    /// Whether the router of an application lets its component connect or send to an address, which may be the pod's own.
+    pub(crate) fn router_allows(&self, to: SocketAddr, wanted: fn(&str, u16) -> SocketUse<'_>) -> bool {
+        let Some(component) = &self.component else { return true };
+        let check = |host: &str| component.routing.router.socket(component.index, wanted(host, to.port()));
+        let address = to.ip().to_canonical();
+        let is_by_name = self.resolved().iter().any(|(found, name)| *found == address && check(name).is_ok());
+        is_by_name || self.obey(check(&address.to_string()))
+    }
+
+    /// Whether the guest may look a name up.
+    pub(crate) fn allows_lookup(&self, name: &str) -> bool {
+        let of_pod = self.allowed.as_ref().is_none_or(|allowed| allowed.allow_lookup(name))
+            || name == "localhost"
+            || self.refuse(&format!("the lookup of {name:?}"));
+        let of_router =
+            |own: &Arc<Membership>| self.obey(own.routing.router.socket(own.index, SocketUse::Lookup(name)));
+        of_pod && self.component.as_ref().is_none_or(of_router)
+    }
+
+    fn obey(&self, decision: Result<(), String>) -> bool {
+        decision.inspect_err(|why| self.log.line(&format!("coracle: {why}"))).is_ok()
+    }
+
+    /// Remembers the result of an allowed lookup.
+    pub(crate) fn note_lookup(&self, name: &str, addresses: &[IpAddr]) {
+        if self.allowed.is_none() && self.component.is_none() {
+            return;
+        }
+        let mut resolved = self.resolved();
+        resolved.retain(|(address, own)| own != name || !addresses.contains(address));
+        resolved.extend(addresses.iter().map(|address| (*address, name.to_owned())));
+        let excess = resolved.len().saturating_sub(RESOLVED_MAX);
+        resolved.drain(..excess);
+    }
+
+    fn resolved(&self) -> MutexGuard<'_, VecDeque<(IpAddr, String)>> {
+        self.resolved.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn refuse(&self, what: &str) -> bool {
+        self.log.line(&format!("coracle: the pod's annotation {ALLOWED_HOSTS} does not allow {what}"));
+        false
+    }
+}

@@ -1,0 +1,146 @@
+//! `wasi:keyvalue`: a guest's calls are the host's to answer, and a bucket is its name.
+
+use bytes::Bytes;
+use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use wasmtime::StoreContextMut;
+use wasmtime::component::{
+    ComponentNamedList, ComponentType, Lift, Linker, LinkerInstance, Lower, Resource, ResourceType,
+};
+
+use crate::container::guest::Guest;
+use crate::wasi::interface::{Getter, Interface};
+
+const STORE: &str = "wasi:keyvalue/store@0.2.0-draft";
+const ATOMICS: &str = "wasi:keyvalue/atomics@0.2.0-draft";
+const BATCH: &str = "wasi:keyvalue/batch@0.2.0-draft";
+
+/// The interfaces have no state.
+struct KeyValue;
+
+/// A bucket that a guest has opened.
+struct Bucket {
+    name: String,
+}
+
+/// The error of all drafts of `wasi:keyvalue`, as a guest gets it.
+#[derive(ComponentType, Lower, Lift, Debug)]
+#[component(variant)]
+pub enum Error {
+    /// There cannot be a bucket of this name.
+    #[component(name = "no-such-store")]
+    NoSuchStore,
+    /// The guest may not use it.
+    #[component(name = "access-denied")]
+    AccessDenied,
+    /// Any other failure, with its message.
+    #[component(name = "other")]
+    Other(String),
+}
+
+#[derive(ComponentType, Lower)]
+#[component(record)]
+struct KeyResponse {
+    #[component(name = "keys")]
+    keys: Vec<String>,
+    #[component(name = "cursor")]
+    cursor: Option<u64>,
+}
+
+impl From<KeyValueError> for Error {
+    fn from(error: KeyValueError) -> Self {
+        match error {
+            KeyValueError::NoSuchStore => Self::NoSuchStore,
+            KeyValueError::AccessDenied => Self::AccessDenied,
+            KeyValueError::Other(why) => Self::Other(why),
+        }
+    }
+}
+
+type Context<'a> = StoreContextMut<'a, Guest>;
+
+/// A bucket, its call, and the conversion of the answer.
+type Prepared<F> = (Resource<Bucket>, Result<KeyValueCall, KeyValueError>, F);
+
+pub(super) fn interface() -> Interface {
+    Interface::new([STORE, ATOMICS, BATCH], link, |_| KeyValue)
+}
+
+/// Links a function that makes one call.
+fn link_call<P, R, F>(
+    (instance, caller): (&mut LinkerInstance<'_, Guest>, Getter<KeyValue>),
+    name: &str,
+    prepare: fn(P) -> Prepared<F>,
+) -> wasmtime::Result<()>
+where
+    P: ComponentNamedList + Lift + Send + 'static,
+    R: Lower + 'static,
+    F: FnOnce(KeyValueAnswer) -> Result<R, KeyValueError> + Send + 'static,
+{
+    instance.func_wrap_async(name, move |mut guest: Context<'_>, parameters: P| {
+        Box::new(async move {
+            let (caller, (bucket, call, convert)) = (caller(guest.data_mut()), prepare(parameters));
+            let name = &caller.table.get(&bucket)?.name;
+            let answering = call.map(|call| caller.container.key_value(name, call));
+            let answer = async { answering?.await }.await;
+            Ok((answer.and_then(convert).map_err(Error::from),))
+        })
+    })
+}
+
+fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Result<()> {
+    let mut store = linker.instance(STORE)?;
+    store.resource("bucket", ResourceType::host::<Bucket>(), move |mut guest, handle| {
+        caller(guest.data_mut()).table.delete(Resource::<Bucket>::new_own(handle))?;
+        Ok(())
+    })?;
+    store.func_wrap_async("open", move |mut guest: Context<'_>, (name,): (String,)| {
+        Box::new(async move {
+            let caller = caller(guest.data_mut());
+            if let Err(error) = caller.container.key_value(&name, KeyValueCall::Open).await {
+                return Ok((Err(Error::from(error)),));
+            }
+            Ok((Ok(caller.table.push(Bucket { name })?),))
+        })
+    })?;
+    link_call((&mut store, caller), "[method]bucket.get", |(bucket, key)| {
+        (bucket, Ok(KeyValueCall::Get(vec![key])), |answer: KeyValueAnswer| Ok(answer.value()?.map(Vec::from)))
+    })?;
+    link_call((&mut store, caller), "[method]bucket.set", |(bucket, key, value): (_, _, Vec<u8>)| {
+        (bucket, Ok(KeyValueCall::Set(vec![(key, value.into())])), KeyValueAnswer::done)
+    })?;
+    link_call((&mut store, caller), "[method]bucket.delete", |(bucket, key)| {
+        (bucket, Ok(KeyValueCall::Delete(vec![key])), KeyValueAnswer::done)
+    })?;
+    link_call((&mut store, caller), "[method]bucket.exists", |(bucket, key)| {
+        (bucket, Ok(KeyValueCall::Get(vec![key])), |answer: KeyValueAnswer| Ok(answer.value()?.is_some()))
+    })?;
+    link_call((&mut store, caller), "[method]bucket.list-keys", |(bucket, after)| {
+        let convert = |answer: KeyValueAnswer| answer.page().map(|(keys, cursor)| KeyResponse { keys, cursor });
+        (bucket, Ok(KeyValueCall::Keys { after }), convert)
+    })?;
+
+    link_call((&mut linker.instance(ATOMICS)?, caller), "increment", |(bucket, key, delta): (_, _, u64)| {
+        let delta = i64::try_from(delta).map_err(|_| KeyValueError::Other(format!("a delta is at most {}", i64::MAX)));
+        (bucket, delta.map(|delta| KeyValueCall::Increment { key, delta }), |answer: KeyValueAnswer| {
+            let sum = answer.number()?;
+            let negative =
+                |_| KeyValueError::Other(format!("the value is now {sum}, and {ATOMICS} has no negative numbers"));
+            u64::try_from(sum).map_err(negative)
+        })
+    })?;
+
+    let mut batch = linker.instance(BATCH)?;
+    link_call((&mut batch, caller), "get-many", |(bucket, keys): (_, Vec<String>)| {
+        (bucket, Ok(KeyValueCall::Get(keys.clone())), |answer: KeyValueAnswer| {
+            let pair = |(key, value): (String, Option<Bytes>)| value.map(|value| (key, Vec::from(value)));
+            Ok(keys.into_iter().zip(answer.values()?).map(pair).collect::<Vec<_>>())
+        })
+    })?;
+    link_call((&mut batch, caller), "set-many", |(bucket, pairs): (_, Vec<(String, Vec<u8>)>)| {
+        let pairs = pairs.into_iter().map(|(key, value)| (key, Bytes::from(value))).collect();
+        (bucket, Ok(KeyValueCall::Set(pairs)), KeyValueAnswer::done)
+    })?;
+    link_call((&mut batch, caller), "delete-many", |(bucket, keys)| {
+        (bucket, Ok(KeyValueCall::Delete(keys)), KeyValueAnswer::done)
+    })
+}

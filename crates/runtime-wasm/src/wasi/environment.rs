@@ -1,0 +1,120 @@
+//! The surroundings of a container's program: arguments, environment, working directory and folders.
+//!
+//! A component gets them on first use. An instance for one request seldom needs them, and each folder takes two system calls.
+//! A module has them from its beginning.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
+
+use wasmtime::component::{Linker, Resource, ResourceTable};
+use wasmtime_wasi::filesystem::{Descriptor, WasiFilesystemView as _};
+use wasmtime_wasi::p1::WasiP1Ctx;
+use wasmtime_wasi::p2::bindings::filesystem::preopens::Host as _;
+use wasmtime_wasi::{FsPerms, WasiCtxBuilder, WasiView as _};
+
+use crate::container::exit;
+use crate::container::guest::Guest;
+use crate::cpu::slices;
+use crate::open_files::OpenFiles;
+use crate::volume::{Mounts, Preopen};
+use crate::wasi::filesystem;
+use crate::wasi::filesystem::changes::Metered;
+use crate::wasi::filesystem::file_of;
+use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
+
+fn perms(preopen: &Preopen) -> FsPerms {
+    if preopen.read_only { FsPerms::ReadOnly } else { FsPerms::ReadWrite }
+}
+
+/// The surroundings of every instance of a container.
+#[derive(Clone, Debug)]
+pub(crate) struct Surroundings {
+    pub(crate) args: Vec<String>,
+    pub(crate) env: Vec<(String, String)>,
+    pub(crate) working_dir: String,
+    pub(crate) mounts: Arc<Mounts>,
+}
+
+impl Surroundings {
+    /// The context of a module, which gets all of it.
+    pub(crate) fn furnish(
+        &self,
+        mut builder: WasiCtxBuilder,
+        files: &OpenFiles,
+    ) -> wasmtime::Result<(WasiP1Ctx, ModuleFiles)> {
+        builder.args(&self.args).envs(&self.env);
+        let mut permits = Vec::new();
+        for preopen in &self.mounts.preopens {
+            permits.push(files.acquire()?);
+            builder.preopened_dir(&preopen.folder.host, &preopen.guest, perms(preopen))?;
+        }
+        let mut wasi = builder.build_p1();
+        let mut preopens = Vec::new();
+        let opened = wasi.filesystem().get_directories()?.into_iter().zip(permits);
+        for (((dir, _), permit), preopen) in opened.zip(&self.mounts.preopens) {
+            let dir = wasi.ctx().table.delete(dir)?;
+            permit.keep_for(file_of(&dir));
+            preopens.push((dir, Metered::Directory(preopen.folder.meter.clone())));
+        }
+        Ok((wasi, ModuleFiles::new(preopens)))
+    }
+
+    /// Opens the folders for a component.
+    fn open(
+        &self,
+        table: &mut ResourceTable,
+        meters: &mut BTreeMap<u32, Metered>,
+        files: &OpenFiles,
+    ) -> wasmtime::Result<Vec<(Resource<Descriptor>, String)>> {
+        let open = |preopen: &Preopen| {
+            let dir = preopen.folder.open().map_err(|error| {
+                wasmtime::Error::new(error).context(format!("cannot open the volume at {}", preopen.guest))
+            })?;
+            let mut dir = filesystem::folder(dir, preopen.read_only, true);
+            // Instances share one descriptor, so that a service's open requests do not use up its pod's budget.
+            let mut in_use = preopen.folder.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(shared) = in_use.upgrade() {
+                dir.dir = shared;
+            } else {
+                files.acquire()?.keep_for(&dir.dir);
+                *in_use = Arc::downgrade(&dir.dir);
+            }
+            let handle = table.push(Descriptor::Dir(dir))?;
+            meters.insert(handle.rep(), Metered::Directory(preopen.folder.meter.clone()));
+            Ok((handle, preopen.guest.clone()))
+        };
+        self.mounts.preopens.iter().map(open).collect()
+    }
+}
+
+/// Has components of WASI 0.2 ask here.
+pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    add_to_linker(linker, "0.2.12", "initial-cwd")
+}
+
+/// The same for 0.3.
+pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    add_to_linker(linker, "0.3.0", "get-initial-cwd")
+}
+
+/// Links our functions. They replace wasmtime's functions of the same version, where the linker has those.
+fn add_to_linker(linker: &mut Linker<Guest>, version: &str, working_dir: &str) -> wasmtime::Result<()> {
+    linker.allow_shadowing(true);
+    let mut environment = linker.instance(&format!("wasi:cli/environment@{version}"))?;
+    environment.func_wrap("get-environment", |guest, (): ()| Ok((guest.data().surroundings.env.clone(),)))?;
+    environment.func_wrap("get-arguments", |guest, (): ()| Ok((guest.data().surroundings.args.clone(),)))?;
+    environment.func_wrap(working_dir, |guest, (): ()| Ok((Some(guest.data().surroundings.working_dir.clone()),)))?;
+    linker
+        .instance(&format!("wasi:cli/exit@{version}"))?
+        .func_wrap("exit", |_, (status,)| exit::without_code(status))?;
+    let mut preopens = linker.instance(&format!("wasi:filesystem/preopens@{version}"))?;
+    preopens.func_wrap_async("get-directories", |mut guest, (): ()| {
+        Box::new(async move {
+            slices::has_files().await;
+            let guest = &mut **guest.data_mut();
+            Ok((guest.surroundings.open(guest.wasi.ctx().table, &mut guest.meters, &guest.network.pod.files)?,))
+        })
+    })?;
+    linker.allow_shadowing(false);
+    Ok(())
+}

@@ -1,0 +1,438 @@
+//! The calls of `wasi:filesystem` that take a path or write to a file, for components of WASI 0.2 and 0.3.
+//!
+//! The node itself carries out those that change the disk usage ([`changes`]). Each other call resolves its path in the container's
+//! mounts and then runs wasmtime's own function on the result. An open file counts towards the pod's budget of descriptors.
+//! A guest beyond that budget traps, because these interfaces have no error for it.
+
+pub(crate) mod changes;
+mod streams;
+pub(crate) mod wasi1;
+
+use std::io;
+use std::sync::Arc;
+
+use coracle_sandbox::usage::{Meter, Position};
+use wasmtime::component::{FutureReader, Linker, Resource, ResourceTable, StreamReader};
+use wasmtime_wasi::filesystem::{Descriptor, Dir, File, OpenMode, WasiFilesystem, WasiFilesystemView as _};
+use wasmtime_wasi::p2::DynOutputStream;
+use wasmtime_wasi::{FsPerms, WasiView as _, p2, p3};
+
+use self::changes::{GuestPath, Metered, NameChange, OpenRequest, Writer};
+use self::streams::{Wasi2Stream, write_wasi3_stream};
+use crate::container::guest::Guest;
+use crate::container::platform::Platform;
+use crate::open_files::Permit;
+use crate::volume::{Access, Location};
+
+type Handle = Resource<Descriptor>;
+
+/// Lists the calls that the node carries out, for a macro that links one: the name, the arguments, and the work on the guest.
+macro_rules! own_calls {
+    ($link:ident) => {
+        $link!("set-size" (file: Handle, size: u64), |guest| writer(guest, &file)?.set_len(size)?);
+        $link!("create-directory-at" (dir: Handle, path: String), |guest| {
+            NameChange::CreateDirectory(path_at(guest, &dir, path)?).carry_out(&guest.surroundings.mounts)?;
+        });
+        $link!("symlink-at" (dir: Handle, target: String, path: String), |guest| {
+            NameChange::Symlink { target, at: path_at(guest, &dir, path)? }.carry_out(&guest.surroundings.mounts)?;
+        });
+        $link!("remove-directory-at" (dir: Handle, path: String), |guest| {
+            NameChange::RemoveDirectory(path_at(guest, &dir, path)?).carry_out(&guest.surroundings.mounts)?;
+        });
+        $link!("unlink-file-at" (dir: Handle, path: String), |guest| {
+            NameChange::Unlink(path_at(guest, &dir, path)?).carry_out(&guest.surroundings.mounts)?;
+        });
+        $link!("rename-at" (dir: Handle, path: String, new_dir: Handle, new_path: String), |guest| {
+            let change = NameChange::Rename { from: path_at(guest, &dir, path)?, to: path_at(guest, &new_dir, new_path)? };
+            change.carry_out(&guest.surroundings.mounts)?;
+        });
+        $link!("link-at" (dir: Handle, flags: PathFlags, path: String, new_dir: Handle, new_path: String), |guest| {
+            let from = path_at(guest, &dir, path)?;
+            let to = path_at(guest, &new_dir, new_path)?;
+            let change = NameChange::Link { from, to, follows: flags.contains(PathFlags::SYMLINK_FOLLOW) };
+            change.carry_out(&guest.surroundings.mounts)?;
+        });
+    };
+}
+
+/// Lists the calls that wasmtime carries out, for a macro that links one: the name, wasmtime's function, its path and its flags.
+macro_rules! path_calls {
+    ($link:ident) => {
+        $link!("readlink-at" readlink_at(dir: Handle, path: String) [dir, path, Access::NoFollow]);
+        $link!("stat-at" stat_at(dir: Handle, flags: PathFlags, path: String)
+            [dir, path, Access::following(flags.contains(PathFlags::SYMLINK_FOLLOW))] clears flags);
+        $link!("metadata-hash-at" metadata_hash_at(dir: Handle, flags: PathFlags, path: String)
+            [dir, path, Access::following(flags.contains(PathFlags::SYMLINK_FOLLOW))] clears flags);
+        $link!("set-times-at" set_times_at(dir: Handle, flags: PathFlags, path: String, read: NewTimestamp, written: NewTimestamp)
+            [dir, path, Access::following(flags.contains(PathFlags::SYMLINK_FOLLOW))] clears flags);
+    };
+}
+
+/// The arguments of wasmtime's function, with the resolved path. An `io::Error` is for the guest, and any other error is a trap.
+macro_rules! arguments {
+    ($call:ident, $guest:ident, ($($argument:ident),*) [$dir:ident, $path:ident, $access:expr] $(clears $flags:ident)?) => {
+        $call.resolve($guest, $dir, $path, $access).map(|($dir, $path)| {
+            $(let $flags = if $call.resolved.is_none() { $flags } else { PathFlags::empty() };)?
+            ($($argument,)*)
+        })
+    };
+}
+
+/// The flags of `open-at`, whose types differ between the versions.
+macro_rules! open_request {
+    ($flags:ident, $how:ident, $mode:ident) => {
+        OpenRequest {
+            follows: $flags.contains(PathFlags::SYMLINK_FOLLOW),
+            creates: $how.contains(OpenFlags::CREATE),
+            is_exclusive: $how.contains(OpenFlags::EXCLUSIVE),
+            truncates: $how.contains(OpenFlags::TRUNCATE),
+            wants_directory: $how.contains(OpenFlags::DIRECTORY),
+            reads: $mode.contains(DescriptorFlags::READ) || !$mode.contains(DescriptorFlags::WRITE),
+            syncs: $mode.intersects(
+                DescriptorFlags::FILE_INTEGRITY_SYNC
+                    | DescriptorFlags::DATA_INTEGRITY_SYNC
+                    | DescriptorFlags::REQUESTED_WRITE_SYNC,
+            ),
+        }
+    };
+}
+
+/// Defines the function that gives an error its code in one version. It adds the errors for which wasmtime has no code on some system.
+macro_rules! error_code {
+    ($name:ident, $code:ty) => {
+        fn $name(platform: &Platform, error: &io::Error) -> $code {
+            platform.report_disk_limit(error);
+            match error.kind() {
+                io::ErrorKind::StorageFull => <$code>::InsufficientSpace,
+                io::ErrorKind::CrossesDevices => <$code>::CrossDevice,
+                io::ErrorKind::Unsupported => <$code>::Unsupported,
+                _ => error.into(),
+            }
+        }
+    };
+}
+error_code!(wasi2_code, p2::bindings::filesystem::types::ErrorCode);
+error_code!(wasi3_code, p3::bindings::filesystem::types::ErrorCode);
+
+/// Replaces wasmtime's functions of WASI 0.2.
+pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    use p2::bindings::filesystem::types::{DescriptorFlags, HostDescriptor as _, NewTimestamp, OpenFlags, PathFlags};
+
+    let mut types = linker.allow_shadowing(true).instance("wasi:filesystem/types@0.2.12")?;
+    macro_rules! link_own {
+        ($name:literal ($($argument:ident: $type:ty),*), |$guest:ident| $work:expr) => {
+            types.func_wrap(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
+                answer(store.data_mut(), wasi2_code, |$guest| {
+                    let value = $work;
+                    Ok(value)
+                })
+            })?
+        };
+    }
+    own_calls!(link_own);
+    link_own!("write"(file: Handle, bytes: Vec<u8>, offset: u64), |guest| {
+        writer(guest, &file)?.write_at(Position::At(offset), &bytes)?;
+        bytes.len() as u64
+    });
+    link_own!("write-via-stream"(file: Handle, offset: u64), |guest| wasi2_stream(guest, &file, Position::At(offset))?);
+    link_own!("append-via-stream"(file: Handle), |guest| wasi2_stream(guest, &file, Position::End)?);
+    types.func_wrap("filesystem-error-code", |mut store, (error,): (Resource<p2::IoError>,)| {
+        let guest = &mut **store.data_mut();
+        let error = guest.wasi.ctx().table.get(&error)?.downcast_ref::<io::Error>();
+        Ok((error.map(|error| wasi2_code(&guest.network.platform, error)),))
+    })?;
+    macro_rules! link {
+        ($name:literal $function:ident($($argument:ident: $type:ty),*) $($rest:tt)*) => {
+            types.func_wrap_async(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
+                Box::new(async move {
+                    let (mut call, guest) = (Call::default(), store.data_mut());
+                    let result = match arguments!(call, guest, ($($argument),*) $($rest)*) {
+                        Ok(($($argument,)*)) => guest.filesystem().$function($($argument),*).await.map_err(|error| error.downcast()),
+                        Err(error) => Err(code_or_trap(guest, wasi2_code, error)),
+                    };
+                    call.finish(guest, result)
+                })
+            })?
+        };
+    }
+    path_calls!(link);
+    types.func_wrap_async(
+        "[method]descriptor.open-at",
+        |mut store, (dir, flags, path, how, mode): (Handle, PathFlags, String, OpenFlags, DescriptorFlags)| {
+            Box::new(async move {
+                let guest = store.data_mut();
+                let mut call = Call::default();
+                let result = match call.open(guest, dir, path, open_request!(flags, how, mode)) {
+                    Ok(Open::Done(file)) => Ok(file),
+                    Ok(Open::ByWasmtime { dir, path }) => {
+                        let flags = if call.resolved.is_none() { flags } else { PathFlags::empty() };
+                        guest.filesystem().open_at(dir, flags, path, how, mode).await.map_err(p2::FsError::downcast)
+                    }
+                    Err(error) => Err(code_or_trap(guest, wasi2_code, error)),
+                };
+                call.finish_open(guest, result)
+            })
+        },
+    )?;
+    linker.allow_shadowing(false);
+    Ok(())
+}
+
+/// Replaces wasmtime's functions of WASI 0.3. They block their thread, so no other call of the guest runs between their steps.
+pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    use p3::bindings::filesystem::types::{
+        DescriptorFlags, ErrorCode, HostDescriptorWithStore as _, NewTimestamp, OpenFlags, PathFlags,
+    };
+
+    let mut types = linker.allow_shadowing(true).instance("wasi:filesystem/types@0.3.0")?;
+    macro_rules! link_own {
+        ($name:literal ($($argument:ident: $type:ty),*), |$guest:ident| $work:expr) => {
+            types.func_wrap_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
+                Box::pin(async move {
+                    store.with(|mut store| {
+                        answer(store.data_mut(), wasi3_code, |$guest| {
+                            $work;
+                            Ok(())
+                        })
+                    })
+                })
+            })?
+        };
+    }
+    own_calls!(link_own);
+    types.func_wrap(
+        "[method]descriptor.write-via-stream",
+        |store, (file, data, offset): (Handle, StreamReader<u8>, u64)| {
+            Ok((write_wasi3_stream(store, &file, data, Position::At(offset))?,))
+        },
+    )?;
+    types.func_wrap("[method]descriptor.append-via-stream", |store, (file, data): (Handle, StreamReader<u8>)| {
+        Ok((write_wasi3_stream(store, &file, data, Position::End)?,))
+    })?;
+    macro_rules! link {
+        ($name:literal $function:ident($($argument:ident: $type:ty),*) $($rest:tt)*) => {
+            types.func_wrap_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
+                Box::pin(async move {
+                    let (mut call, files) = (Call::default(), store.with_getter::<WasiFilesystem>(Guest::filesystem));
+                    let arguments = store.with(|mut store| {
+                        let guest = store.data_mut();
+                        arguments!(call, guest, ($($argument),*) $($rest)*)
+                    });
+                    let result = match arguments {
+                        Ok(($($argument,)*)) => WasiFilesystem::$function(&files, $($argument),*).await.map_err(|error| error.downcast()),
+                        Err(error) => Err(store.with(|mut store| code_or_trap(store.data_mut(), wasi3_code, error))),
+                    };
+                    store.with(|mut store| call.finish(store.data_mut(), result))
+                })
+            })?
+        };
+    }
+    path_calls!(link);
+    types.func_wrap_concurrent(
+        "[method]descriptor.open-at",
+        |store, (dir, flags, path, how, mode): (Handle, PathFlags, String, OpenFlags, DescriptorFlags)| {
+            Box::pin(async move {
+                let files = store.with_getter::<WasiFilesystem>(Guest::filesystem);
+                let request = open_request!(flags, how, mode);
+                let mut call = Call::default();
+                let result = match store.with(|mut store| call.open(store.data_mut(), dir, path, request)) {
+                    Ok(Open::Done(file)) => Ok(file),
+                    Ok(Open::ByWasmtime { dir, path }) => {
+                        let flags = if call.resolved.is_none() { flags } else { PathFlags::empty() };
+                        let opened = WasiFilesystem::open_at(&files, dir, flags, path, how, mode).await;
+                        opened.map_err(wasmtime_wasi::TrappableError::downcast)
+                    }
+                    Err(error) => Err(store.with(|mut store| code_or_trap(store.data_mut(), wasi3_code, error))),
+                };
+                store.with(|mut store| call.finish_open(store.data_mut(), result))
+            })
+        },
+    )?;
+    // wasmtime's own stream holds two descriptors until its end, outside of the budget. This one reads all names first, as WASI 0.2 does.
+    types.func_wrap("[method]descriptor.read-directory", |mut store, (dir,): (Handle,)| {
+        let (entries, result) = match store.data_mut().ctx().table.get(&dir)? {
+            Descriptor::Dir(dir) => {
+                entries(&dir.dir).map_or_else(|error| (Vec::new(), Err(error)), |all| (all, Ok(())))
+            }
+            Descriptor::File(_) => (Vec::new(), Err(ErrorCode::NotDirectory)),
+        };
+        let result = FutureReader::new(&mut store, async { wasmtime::error::Ok(result) })?;
+        Ok(((StreamReader::new(&mut store, entries)?, result),))
+    })?;
+    linker.allow_shadowing(false);
+    Ok(())
+}
+
+fn entries(
+    dir: &std::fs::File,
+) -> Result<Vec<p3::bindings::filesystem::types::DirectoryEntry>, p3::bindings::filesystem::types::ErrorCode> {
+    use p3::bindings::filesystem::types::{DescriptorType, DirectoryEntry, ErrorCode};
+
+    let entry = |entry: io::Result<cap_std::fs::DirEntry>| {
+        let entry = entry?;
+        let type_ = match entry.metadata()?.file_type() {
+            kind if kind.is_dir() => DescriptorType::Directory,
+            kind if kind.is_file() => DescriptorType::RegularFile,
+            kind if kind.is_symlink() => DescriptorType::SymbolicLink,
+            _ => DescriptorType::Other(None),
+        };
+        Ok(DirectoryEntry { type_, name: entry.file_name().into_string().map_err(|_| ErrorCode::IllegalByteSequence)? })
+    };
+    cap_std::fs::Dir::from_std_file(dir.try_clone()?).entries()?.map(entry).collect()
+}
+
+/// Runs a call of the node's own. An `io::Error` of `work` becomes the guest's error code, and any other error is a trap.
+fn answer<T, E>(
+    guest: &mut Guest,
+    code: fn(&Platform, &io::Error) -> E,
+    work: impl FnOnce(&mut Guest) -> wasmtime::Result<T>,
+) -> wasmtime::Result<(Result<T, E>,)> {
+    match work(guest) {
+        Ok(value) => Ok((Ok(value),)),
+        Err(error) => Ok((Err(code_or_trap(guest, code, error)?),)),
+    }
+}
+
+fn code_or_trap<E>(guest: &Guest, code: fn(&Platform, &io::Error) -> E, error: wasmtime::Error) -> wasmtime::Result<E> {
+    error.downcast::<io::Error>().map(|error| code(&guest.network.platform, &error))
+}
+
+/// A component's descriptor with its meter. The error is a trap.
+fn metered<'a>(guest: &'a mut Guest, handle: &Handle) -> wasmtime::Result<(&'a Metered, &'a Descriptor)> {
+    let guest = &mut **guest;
+    let metered = guest.meters.get(&handle.rep()).ok_or_else(|| wasmtime::Error::msg("a descriptor has no meter"))?;
+    Ok((metered, guest.wasi.ctx().table.get(handle)?))
+}
+
+fn path_at(guest: &mut Guest, dir: &Handle, path: String) -> wasmtime::Result<GuestPath> {
+    let (metered, descriptor) = metered(guest, dir)?;
+    Ok(metered.path(descriptor, path)?)
+}
+
+fn writer(guest: &mut Guest, file: &Handle) -> wasmtime::Result<Writer> {
+    let (metered, descriptor) = metered(guest, file)?;
+    Ok(metered.writer(descriptor)?)
+}
+
+fn wasi2_stream(guest: &mut Guest, file: &Handle, position: Position) -> wasmtime::Result<Resource<DynOutputStream>> {
+    let cursor = writer(guest, file)?.cursor(position);
+    let stream: DynOutputStream = Box::new(Wasi2Stream { cursor, platform: Arc::clone(&guest.network.platform) });
+    Ok(guest.ctx().table.push(stream)?)
+}
+
+/// What one call of a component holds.
+#[derive(Default)]
+struct Call {
+    /// The folder that its path led to, unless wasmtime resolves the path.
+    resolved: Option<Handle>,
+    /// The meter of the mount that its path led to.
+    meter: Option<Meter>,
+    /// The permit for the file that it opens.
+    permit: Option<Permit>,
+}
+
+/// How a call of `open-at` goes on.
+enum Open {
+    /// The node has created or truncated the file.
+    Done(Handle),
+    /// The call changes nothing, and has these arguments now.
+    ByWasmtime { dir: Handle, path: String },
+}
+
+impl Call {
+    fn resolve(
+        &mut self,
+        guest: &mut Guest,
+        dir: Handle,
+        path: String,
+        access: Access,
+    ) -> wasmtime::Result<(Handle, String)> {
+        let path = path_at(guest, &dir, path)?;
+        if guest.surroundings.mounts.is_plain() {
+            self.meter = path.meter;
+            return Ok((dir, path.path));
+        }
+        let found = for_wasmtime(path.locate(&guest.surroundings.mounts, access)?, true)?;
+        self.meter = found.meter;
+        let dir = self.resolved.insert(guest.ctx().table.push(found.dir)?);
+        Ok((Resource::new_borrow(dir.rep()), found.name))
+    }
+
+    fn open(&mut self, guest: &mut Guest, dir: Handle, path: String, request: OpenRequest) -> wasmtime::Result<Open> {
+        self.permit = Some(guest.network.pod.files.acquire()?);
+        if !request.changes_usage() {
+            let (dir, path) = self.resolve(guest, dir, path, request.access())?;
+            return Ok(Open::ByWasmtime { dir, path });
+        }
+        let path = path_at(guest, &dir, path)?;
+        let opened = request.open(&path, &guest.surroundings.mounts)?;
+        self.meter = opened.meter;
+        let mode = if request.reads { OpenMode::READ | OpenMode::WRITE } else { OpenMode::WRITE };
+        let file = File::new(opened.file, FsPerms::ReadWrite, mode, true);
+        Ok(Open::Done(guest.ctx().table.push(Descriptor::File(file))?))
+    }
+
+    /// Ends the call with its value, its error code or a trap.
+    fn finish<T, E>(
+        self,
+        guest: &mut Guest,
+        result: Result<T, wasmtime::Result<E>>,
+    ) -> wasmtime::Result<(Result<T, E>,)> {
+        if let Some(dir) = self.resolved {
+            guest.ctx().table.delete(dir)?;
+        }
+        Ok((result.map(Ok).or_else(|error| error.map(Err))?,))
+    }
+
+    /// The same for `open-at`. The new descriptor gets the call's permit and a meter.
+    fn finish_open<E>(
+        mut self,
+        guest: &mut Guest,
+        result: Result<Handle, wasmtime::Result<E>>,
+    ) -> wasmtime::Result<(Result<Handle, E>,)> {
+        if let (Ok(handle), Some(permit)) = (&result, self.permit.take()) {
+            let descriptor = guest.ctx().table.get(handle)?;
+            permit.keep_for(file_of(descriptor));
+            let metered = Metered::new(descriptor, self.meter.take())?;
+            guest.meters.insert(handle.rep(), metered);
+        }
+        self.finish(guest, result)
+    }
+}
+
+/// The end of a path, as wasmtime takes it.
+struct Resolved {
+    dir: Descriptor,
+    name: String,
+    meter: Option<Meter>,
+}
+
+/// `blocks`: calls on the folder may block their thread.
+fn for_wasmtime(found: Location, blocks: bool) -> io::Result<Resolved> {
+    let name = found.name.into_string().map_err(|_| io::Error::from_raw_os_error(coracle_os::errno::EILSEQ))?;
+    Ok(Resolved { dir: Descriptor::Dir(folder(found.dir, found.read_only, blocks)), name, meter: found.meter })
+}
+
+/// An open folder as wasmtime holds it for a guest.
+pub(crate) fn folder(dir: cap_std::fs::Dir, read_only: bool, blocks: bool) -> Dir {
+    let (perms, mode) = if read_only {
+        (FsPerms::ReadOnly, OpenMode::READ)
+    } else {
+        (FsPerms::ReadWrite, OpenMode::READ | OpenMode::WRITE)
+    };
+    Dir::new(dir.into_std_file(), perms, mode, blocks)
+}
+
+/// The descriptor that wasmtime has just opened. The budget has a weak reference to every other one.
+fn just_opened(table: &mut ResourceTable) -> Option<&mut Descriptor> {
+    let mut descriptors = table.iter_mut().filter_map(|entry| entry.downcast_mut::<Descriptor>());
+    descriptors.find(|descriptor| Arc::weak_count(file_of(descriptor)) == 0)
+}
+
+/// The open file or folder behind a guest's handle.
+pub(crate) fn file_of(descriptor: &Descriptor) -> &Arc<std::fs::File> {
+    match descriptor {
+        Descriptor::File(file) => &file.file,
+        Descriptor::Dir(dir) => &dir.dir,
+    }
+}

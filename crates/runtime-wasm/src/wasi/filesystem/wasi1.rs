@@ -1,0 +1,338 @@
+//! The calls of WASI 0.1 that take a path.
+//!
+//! The node itself carries out those that change the disk usage, and wasmtime the others.
+//! wasmtime takes only a guest's descriptor and a path in a guest's memory. So a resolved call gets a temporary descriptor for its
+//! folder, and a small memory for its name and its results. A module beyond its pod's budget of descriptors gets `EMFILE`.
+
+pub(crate) mod descriptors;
+
+use std::io;
+use std::sync::{Arc, Weak};
+
+use coracle_sandbox::usage::Meter;
+use wasmtime::Linker;
+use wasmtime_wasi::WasiView as _;
+use wasmtime_wasi::p1::types::{Errno, Error, Fd, Fdflags, Filestat, Lookupflags, Oflags, Rights};
+use wasmtime_wasi::p1::wasi_snapshot_preview1::{
+    WasiSnapshotPreview1 as _, {self as abi},
+};
+use wasmtime_wasi::runtime::spawn_blocking;
+use wiggle::{GuestMemory, GuestPtr, GuestType as _};
+
+use self::descriptors::{Open, fd_filestat_set_size, fd_pwrite, fd_renumber};
+use super::changes::{GuestPath, Metered, NameChange, OpenRequest};
+use super::{file_of, for_wasmtime, just_opened, wasi2_code};
+use crate::container::guest::{Guest, PodGuest};
+use crate::volume::{Access, OPEN_ATTEMPTS_MAX, PATH_MAX};
+use crate::wasi::sockets::wasi1::{MODULE, enter, errno};
+
+/// The alignment of every value in a call's own memory.
+const ALIGN: usize = 8;
+
+/// Replaces the functions of WASI 0.1 that take a path or write to a file. The linker must allow shadowing.
+pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    // Links a function whose body has the guest and its memory under these names.
+    macro_rules! link {
+        ($name:ident($($argument:ident: $type:ty),*), |$guest:ident, $memory:ident| $body:expr) => {
+            linker.func_wrap_async(MODULE, stringify!($name), |mut caller, ($($argument,)*): ($($type,)*)| {
+                Box::new(async move {
+                    let export = caller.get_export("memory");
+                    let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
+                    let $guest: &mut PodGuest = guest;
+                    let $memory = &mut memory;
+                    $body
+                })
+            })?;
+        };
+    }
+    link!(fd_renumber(from: i32, to: i32), |guest, memory| fd_renumber(guest, memory, from, to).await);
+    link!(fd_filestat_set_size(fd: i32, size: i64), |guest, memory| fd_filestat_set_size(guest, memory, fd, size).await);
+    link!(fd_pwrite(fd: i32, buffers: i32, count: i32, offset: i64, out: i32), |guest, memory| {
+        fd_pwrite(guest, memory, fd, buffers, count, offset, out).await
+    });
+    link!(
+        path_open(fd: i32, flags: i32, path: i32, len: i32, how: i32, rights: i64, inherited: i64, mode: i32, out: i32),
+        |guest, memory| {
+            let call = async {
+                let arguments = OpenArguments {
+                    fd,
+                    flags: flags.try_into()?,
+                    path: GuestPtr::new((path as u32, len as u32)),
+                    how: how.try_into()?,
+                    rights: rights.try_into()?,
+                    inherited: inherited.try_into()?,
+                    mode: mode.try_into()?,
+                };
+                let opened = open(guest, memory, arguments).await?;
+                Ok(memory.write(GuestPtr::new(out as u32), opened)?)
+            };
+            errno(call.await)
+        }
+    );
+
+    // Each row has a function and its change. `at` reads a path below a descriptor, and `text` any text.
+    macro_rules! name_changes {
+        ($at:ident, $text:ident; $($name:ident($($argument:ident: $type:ty),*) => $change:expr;)*) => {$(
+            link!($name($($argument: $type),*), |guest, memory| {
+                let change = (|| -> Result<NameChange, Error> {
+                    let $text = |start: i32, len: i32| read_text(memory, GuestPtr::new((start as u32, len as u32)));
+                    let $at = |fd: i32, start: i32, len: i32| guest.module_files.path(fd, $text(start, len)?);
+                    Ok($change)
+                })();
+                errno(change_names(guest, change).await)
+            });
+        )*};
+    }
+    name_changes! {
+        at, text;
+        path_create_directory(fd: i32, path: i32, len: i32) => NameChange::CreateDirectory(at(fd, path, len)?);
+        path_remove_directory(fd: i32, path: i32, len: i32) => NameChange::RemoveDirectory(at(fd, path, len)?);
+        path_unlink_file(fd: i32, path: i32, len: i32) => NameChange::Unlink(at(fd, path, len)?);
+        path_rename(fd: i32, path: i32, len: i32, new_fd: i32, new_path: i32, new_len: i32) =>
+            NameChange::Rename { from: at(fd, path, len)?, to: at(new_fd, new_path, new_len)? };
+        path_link(fd: i32, flags: i32, path: i32, len: i32, new_fd: i32, new_path: i32, new_len: i32) =>
+            NameChange::Link { from: at(fd, path, len)?, to: at(new_fd, new_path, new_len)?, follows: follows(flags)? };
+        path_symlink(target: i32, target_len: i32, fd: i32, path: i32, len: i32) =>
+            NameChange::Symlink { target: text(target, target_len)?, at: at(fd, path, len)? };
+    }
+
+    // Each row has a function, and the statements that give its arguments their resolved values.
+    macro_rules! by_path {
+        ($call:ident; $($name:ident($($argument:ident: $type:ty),*) { $($resolve:tt)* })*) => {$(
+            link!($name($($argument: $type),*), |guest, memory| {
+                if guest.surroundings.mounts.is_plain() {
+                    return abi::$name(&mut guest.wasi, memory, $($argument),*).await;
+                }
+                let mut $call = Call::new(guest, memory);
+                let result = async {
+                    $($resolve)*
+                    let called = abi::$name(&mut $call.guest.wasi, &mut $call.own.memory(), $($argument),*).await;
+                    called.map_err(Error::trap)
+                };
+                let result = result.await;
+                $call.finish().await?;
+                result.or_else(|error| errno(Err(error)))
+            });
+        )*};
+    }
+    by_path! {
+        call;
+        path_readlink(fd: i32, path: i32, len: i32, target: i32, room: i32, out: i32) {
+            let (fd, path, len) = call.resolve(fd, path, len, Access::NoFollow).await?;
+            let room = (room as u32).min(PATH_MAX as u32) as i32;
+            let (target, out) = (call.buffer(target, room as u32)?, call.buffer(out, u32::guest_size())?);
+        }
+        path_filestat_get(fd: i32, flags: i32, path: i32, len: i32, out: i32) {
+            let (fd, path, len) = call.resolve(fd, path, len, Access::following(follows(flags)?)).await?;
+            let (flags, out) = (0, call.buffer(out, Filestat::guest_size())?);
+        }
+        path_filestat_set_times(fd: i32, flags: i32, path: i32, len: i32, read: i64, written: i64, which: i32) {
+            let (fd, path, len) = call.resolve(fd, path, len, Access::following(follows(flags)?)).await?;
+            let flags = 0;
+        }
+    }
+    Ok(())
+}
+
+fn follows(flags: i32) -> Result<bool, Error> {
+    Ok(Lookupflags::try_from(flags)?.contains(Lookupflags::SYMLINK_FOLLOW))
+}
+
+fn read_text(memory: &GuestMemory<'_>, text: GuestPtr<str>) -> Result<String, Error> {
+    short(text.len())?;
+    Ok(memory.as_cow_str(text)?.into_owned())
+}
+
+/// The error that a guest gets.
+fn error_of(guest: &PodGuest, error: &io::Error) -> Error {
+    wasi2_code(&guest.network.platform, error).into()
+}
+
+async fn change_names(guest: &mut PodGuest, change: Result<NameChange, Error>) -> Result<(), Error> {
+    let change = change?;
+    let mounts = Arc::clone(&guest.surroundings.mounts);
+    spawn_blocking(move || change.carry_out(&mounts)).await.map_err(|error| error_of(guest, &error))
+}
+
+/// The arguments of `path_open`.
+#[derive(Clone, Copy)]
+struct OpenArguments {
+    fd: i32,
+    flags: Lookupflags,
+    path: GuestPtr<str>,
+    how: Oflags,
+    rights: Rights,
+    inherited: Rights,
+    mode: Fdflags,
+}
+
+impl OpenArguments {
+    fn request(&self) -> OpenRequest {
+        OpenRequest {
+            follows: self.flags.contains(Lookupflags::SYMLINK_FOLLOW),
+            creates: self.how.contains(Oflags::CREAT),
+            is_exclusive: self.how.contains(Oflags::EXCL),
+            truncates: self.how.contains(Oflags::TRUNC),
+            wants_directory: self.how.contains(Oflags::DIRECTORY),
+            reads: self.rights.contains(Rights::FD_READ) || !self.rights.contains(Rights::FD_WRITE),
+            syncs: self.mode.intersects(Fdflags::SYNC | Fdflags::DSYNC | Fdflags::RSYNC),
+        }
+    }
+}
+
+/// `path_open`, with the new descriptor in the module's table and in the pod's budget.
+async fn open(guest: &mut PodGuest, memory: &mut GuestMemory<'_>, arguments: OpenArguments) -> Result<Fd, Error> {
+    let permit = guest.network.pod.files.acquire().map_err(|_| Errno::Mfile)?;
+    let path = guest.module_files.path(arguments.fd, read_text(memory, arguments.path)?)?;
+    let (fd, meter) = if arguments.request().changes_usage() {
+        create_and_open(guest, memory, arguments, &path).await?
+    } else {
+        open_existing(guest, memory, arguments, &path).await?
+    };
+    let descriptor = just_opened(guest.wasi.ctx().table).ok_or(Errno::Badf)?.clone();
+    permit.keep_for(file_of(&descriptor));
+    // wasmtime has the descriptor by now, so the guest must not go on without its meter.
+    let metered = Metered::new(&descriptor, meter).map_err(|error| Error::trap(error.into()))?;
+    let appends = arguments.mode.contains(Fdflags::APPEND);
+    guest.module_files.insert(fd.into(), Open { descriptor, metered, appends });
+    Ok(fd)
+}
+
+/// The node creates or truncates the file. Only wasmtime can give it a descriptor's number, so wasmtime then opens it again.
+async fn create_and_open(
+    guest: &mut PodGuest,
+    memory: &mut GuestMemory<'_>,
+    arguments: OpenArguments,
+    path: &GuestPath,
+) -> Result<(Fd, Option<Meter>), Error> {
+    let request = arguments.request();
+    let reading = if request.reads { Rights::FD_READ } else { Rights::empty() };
+    let existing = OpenArguments { how: Oflags::empty(), rights: reading | Rights::FD_WRITE, ..arguments };
+    for _ in 0..OPEN_ATTEMPTS_MAX {
+        let mounts = Arc::clone(&guest.surroundings.mounts);
+        let own = path.clone();
+        let created = spawn_blocking(move || request.open(&own, &mounts).map(drop)).await;
+        created.map_err(|error| error_of(guest, &error))?;
+        match open_existing(guest, memory, existing, path).await {
+            // Another guest has removed the file in between.
+            Err(error) if error.downcast_ref() == Some(&Errno::Noent) => {}
+            opened => return opened,
+        }
+    }
+    Err(Errno::Noent.into())
+}
+
+/// Has wasmtime open a path without changing it. Returns the descriptor and the meter of its mount.
+async fn open_existing(
+    guest: &mut PodGuest,
+    memory: &mut GuestMemory<'_>,
+    arguments: OpenArguments,
+    path: &GuestPath,
+) -> Result<(Fd, Option<Meter>), Error> {
+    let OpenArguments { fd, flags, path: name, how, rights, inherited, mode } = arguments;
+    if guest.surroundings.mounts.is_plain() {
+        let opened = guest.wasi.path_open(memory, fd.into(), flags, name, how, rights, inherited, mode).await?;
+        return Ok((opened, path.meter.clone()));
+    }
+    let mut call = Call::new(guest, memory);
+    let opening = async {
+        let (fd, name, len) = call.resolve_path(fd, path.clone(), arguments.request().access()).await?;
+        let name = GuestPtr::new((name as u32, len as u32));
+        let mut own = call.own.memory();
+        call.guest.wasi.path_open(&mut own, fd.into(), Lookupflags::empty(), name, how, rights, inherited, mode).await
+    };
+    let opened = opening.await;
+    let meter = call.meter.take();
+    call.finish().await.map_err(Error::trap)?;
+    Ok((opened?, meter))
+}
+
+/// A call whose path the container's mounts resolve.
+struct Call<'a, 'memory> {
+    guest: &'a mut PodGuest,
+    memory: &'a mut GuestMemory<'memory>,
+    /// The meter of the mount that the path has led to.
+    meter: Option<Meter>,
+    own: OwnMemory,
+    /// The temporary descriptors. The weak reference keeps [`just_opened`] from finding one again.
+    folders: Vec<(Fd, Weak<std::fs::File>)>,
+    /// The guest's buffers, and the addresses of their copies.
+    buffers: Vec<(GuestPtr<[u8]>, u32)>,
+}
+
+/// The memory in which wasmtime finds a call's arguments.
+struct OwnMemory {
+    bytes: Vec<u8>,
+    used: usize,
+}
+
+impl OwnMemory {
+    fn memory(&mut self) -> GuestMemory<'_> {
+        let start = self.bytes.as_ptr().align_offset(ALIGN);
+        GuestMemory::Unshared(&mut self.bytes[start..])
+    }
+
+    /// Stores bytes, and returns their address.
+    fn put(&mut self, bytes: &[u8]) -> Result<u32, Error> {
+        let at = self.used as u32;
+        self.memory().copy_from_slice(bytes, GuestPtr::new((at, bytes.len() as u32)))?;
+        self.used = (self.used + bytes.len()).next_multiple_of(ALIGN);
+        Ok(at)
+    }
+}
+
+impl<'a, 'memory> Call<'a, 'memory> {
+    fn new(guest: &'a mut PodGuest, memory: &'a mut GuestMemory<'memory>) -> Self {
+        // A call has a path, the target of a link, and a few small values.
+        let own = OwnMemory { bytes: vec![0; 3 * PATH_MAX], used: 0 };
+        Self { guest, memory, meter: None, own, folders: Vec::new(), buffers: Vec::new() }
+    }
+
+    /// The descriptor, the address and the length that stand for a guest's path.
+    async fn resolve(&mut self, fd: i32, path: i32, len: i32, access: Access) -> Result<(i32, i32, i32), Error> {
+        let path = read_text(self.memory, GuestPtr::new((path as u32, len as u32)))?;
+        let path = self.guest.module_files.path(fd, path)?;
+        self.resolve_path(fd, path, access).await
+    }
+
+    /// The same for a path that was read already.
+    async fn resolve_path(&mut self, fd: i32, path: GuestPath, access: Access) -> Result<(i32, i32, i32), Error> {
+        let mounts = Arc::clone(&self.guest.surroundings.mounts);
+        let found = spawn_blocking(move || for_wasmtime(path.locate(&mounts, access)?, false)).await;
+        let found = found.map_err(|error| error_of(self.guest, &error))?;
+        self.meter = found.meter;
+        let (here, none) = (GuestPtr::new((self.own.put(b".")?, 1)), Rights::empty());
+        let (mut own, wasi) = (self.own.memory(), &mut self.guest.wasi);
+        let fd = wasi
+            .path_open(&mut own, fd.into(), Lookupflags::empty(), here, Oflags::DIRECTORY, none, none, Fdflags::empty())
+            .await?;
+        let entry = just_opened(wasi.ctx().table).ok_or(Errno::Badf)?;
+        *entry = found.dir;
+        self.folders.push((fd, Arc::downgrade(file_of(entry))));
+        Ok((fd.into(), self.own.put(found.name.as_bytes())? as i32, found.name.len() as i32))
+    }
+
+    /// The address of a copy of a guest's buffer. The guest gets the copy's contents at the end.
+    fn buffer(&mut self, at: i32, len: u32) -> Result<i32, Error> {
+        let buffer = GuestPtr::new((at as u32, short(len)?));
+        let copy = self.own.put(&self.memory.to_vec(buffer)?)?;
+        self.buffers.push((buffer, copy));
+        Ok(copy as i32)
+    }
+
+    /// Closes the temporary descriptors, and copies the buffers back. An error is a trap.
+    async fn finish(mut self) -> wasmtime::Result<()> {
+        let mut own = self.own.memory();
+        for (fd, _) in self.folders {
+            errno(self.guest.wasi.fd_close(&mut own, fd).await)?;
+        }
+        for (buffer, copy) in self.buffers {
+            self.memory.copy_from_slice(&own.to_vec(GuestPtr::<[u8]>::new((copy, buffer.len())))?, buffer)?;
+        }
+        Ok(())
+    }
+}
+
+fn short(len: u32) -> Result<u32, Errno> {
+    if len as usize <= PATH_MAX { Ok(len) } else { Err(Errno::Nametoolong) }
+}

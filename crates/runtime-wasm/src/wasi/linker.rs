@@ -1,0 +1,125 @@
+//! The host functions that guests may import; `offers.rs` names the interfaces.
+//!
+//! This module links WASI interface by interface, because wasmtime's complete sets include the operating system's sockets.
+//! No guest may reach such a socket. Also, each linked function costs its own copy of wasmtime's call glue in build time and in the binary.
+
+use wasmtime::Engine;
+use wasmtime::component::{Accessor, HasData, Linker, Resource, ResourceTable};
+use wasmtime_wasi::cli::{WasiCli, WasiCliView as _};
+use wasmtime_wasi::clocks::{WasiClocks, WasiClocksView as _};
+use wasmtime_wasi::filesystem::{WasiFilesystem, WasiFilesystemView as _};
+use wasmtime_wasi::random::{WasiRandom, WasiRandomView as _};
+use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsView};
+use wasmtime_wasi::{TrappableError, WasiView as _, p1, p2, p3};
+use wasmtime_wasi_http::p3::bindings::http::client;
+use wasmtime_wasi_http::p3::bindings::http::types::ErrorCode;
+use wasmtime_wasi_http::p3::{Request, Response};
+use wasmtime_wasi_http::{WasiHttp, WasiHttpCtxView, WasiHttpView as _};
+
+use crate::container::exit;
+use crate::container::guest::Guest;
+use crate::wasi::interface::Interfaces;
+use crate::wasi::offers::Calls;
+use crate::wasi::{environment, filesystem, sockets};
+
+/// Tells the linker that the functions of `wasi:io` get the table of handles.
+struct HasTable;
+
+impl HasData for HasTable {
+    type Data<'a> = &'a mut ResourceTable;
+}
+
+/// The imports of core modules: WASI 0.1.
+pub(crate) fn for_modules(engine: &Engine) -> wasmtime::Result<wasmtime::Linker<Guest>> {
+    let mut linker = wasmtime::Linker::new(engine);
+    p1::add_to_linker_async(&mut linker, |guest: &mut Guest| &mut guest.wasi)?;
+    linker.allow_shadowing(true);
+    sockets::wasi1::add_to_linker(&mut linker)?;
+    filesystem::wasi1::add_to_linker(&mut linker)?;
+    exit::add_wasi1_to_linker(&mut linker)?;
+    Ok(linker)
+}
+
+/// The imports of components: WASI 0.2, WASI 0.3 on an engine for concurrent calls, and the node's further interfaces.
+pub(crate) fn for_components(
+    engine: &Engine,
+    calls: Calls,
+    interfaces: &Interfaces,
+) -> wasmtime::Result<Linker<Guest>> {
+    let mut linker = Linker::new(engine);
+    add_wasi2(&mut linker)?;
+    if calls == Calls::Concurrent {
+        add_wasi3(&mut linker)?;
+    }
+    interfaces.link(&mut linker, calls)?;
+    Ok(linker)
+}
+
+fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    use p2::bindings::sockets::{instance_network, network};
+    use p2::bindings::{cli, clocks, filesystem, io, random};
+
+    io::error::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
+    io::poll::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
+    io::streams::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
+    clocks::wall_clock::add_to_linker::<_, WasiClocks>(linker, Guest::clocks)?;
+    clocks::monotonic_clock::add_to_linker::<_, WasiClocks>(linker, Guest::clocks)?;
+    filesystem::types::add_to_linker::<_, WasiFilesystem>(linker, Guest::filesystem)?;
+    random::random::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
+    random::insecure::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
+    random::insecure_seed::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
+    cli::exit::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::stdin::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::stdout::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::stderr::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_input::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_output::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_stdin::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_stdout::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    cli::terminal_stderr::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
+    // The next two interfaces only make and drop the empty handle of a network.
+    instance_network::add_to_linker::<_, WasiSockets>(linker, WasiSocketsView::sockets)?;
+    network::add_to_linker::<_, WasiSockets>(linker, &network::LinkOptions::default(), WasiSocketsView::sockets)?;
+    crate::wasi::filesystem::add_wasi2_to_linker(linker)?;
+    sockets::add_wasi2_to_linker(linker)?;
+    environment::add_wasi2_to_linker(linker)?;
+    wasmtime_wasi_http::p2::add_only_http_to_linker_async(linker)
+}
+
+fn add_wasi3(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    p3::cli::add_to_linker(linker)?;
+    p3::clocks::add_to_linker(linker)?;
+    p3::filesystem::add_to_linker(linker)?;
+    p3::random::add_to_linker(linker)?;
+    filesystem::add_wasi3_to_linker(linker)?;
+    sockets::add_wasi3_to_linker(linker)?;
+    environment::add_wasi3_to_linker(linker)?;
+    wasmtime_wasi_http::p3::add_to_linker(linker)?;
+    client::add_to_linker::<_, HasClient>(linker.allow_shadowing(true), Guest::http)?;
+    linker.allow_shadowing(false);
+    Ok(())
+}
+
+/// wasmtime's HTTP client of WASI 0.3, but a component's request without a host reaches its router.
+struct HasClient;
+
+impl HasData for HasClient {
+    type Data<'a> = WasiHttpCtxView<'a>;
+}
+
+impl client::HostWithStore<Guest> for HasClient {
+    async fn send(
+        accessor: &Accessor<Guest, Self>,
+        request: Resource<Request>,
+    ) -> Result<Resource<Response>, TrappableError<ErrorCode>> {
+        accessor.with(|mut store| {
+            let guest = store.data_mut();
+            if guest.network.platform.hosts.component.is_some()
+                && let Ok(request) = guest.http().table.get_mut(&request)
+            {
+                request.authority.get_or_insert_with(|| http::uri::Authority::from_static(":80"));
+            }
+        });
+        WasiHttp::send(&accessor.with_getter::<WasiHttp>(Guest::http), request).await
+    }
+}

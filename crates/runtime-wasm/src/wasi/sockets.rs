@@ -1,0 +1,163 @@
+//! Sockets of guests on the virtual network: the common core of all versions of `wasi:sockets`.
+//!
+//! A guest listens at its pod's address, loopback or both. It connects directly within its pod, and otherwise through the host's Dialer,
+//! which knows Services and policies. Socket buffers count as the container's memory. A guest that opens too many sockets ends. Incoming
+//! traffic beyond the limit is refused or dropped.
+
+pub(crate) mod connection;
+mod lookup;
+mod tcp;
+mod udp;
+pub(crate) mod wasi1;
+mod wasi2;
+mod wasi3;
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use coracle_api::Uid;
+use coracle_runtime::{OpenError, RuntimeHost};
+use wasmtime::component::{HasData, Resource, ResourceTable};
+
+use crate::container::platform::Platform;
+use crate::cpu::placement::Spawner;
+use crate::memory::{MemoryAccount, MemoryExceeded};
+use crate::network::{Network, PodNetwork};
+
+pub(crate) use self::lookup::{Lookup, LookupFault};
+pub(crate) use self::tcp::{Accepting, Arrivals, TcpSocket};
+pub(crate) use self::udp::{Inbox, Mailbox, Port, UdpSocket};
+pub(crate) use self::wasi2::add_to_linker as add_wasi2_to_linker;
+pub(crate) use self::wasi3::add_to_linker as add_wasi3_to_linker;
+
+/// Bytes in flight each way of a connection before the writer waits.
+const BUFFER: usize = 32 << 10;
+/// The memory charged for a connection: its read and write buffers.
+const CONNECTION_BYTES: usize = 2 * BUFFER;
+/// The memory charged for an accepted connection, which also holds the buffers between the two ends.
+const ACCEPTED_BYTES: usize = 2 * CONNECTION_BYTES;
+
+/// The network as one instance of a guest has it.
+#[derive(Clone)]
+pub(crate) struct GuestNetwork {
+    pub(crate) network: Arc<Network>,
+    pub(crate) host: Arc<dyn RuntimeHost>,
+    pub(crate) io: Spawner,
+    pub(crate) uid: Uid,
+    pub(crate) pod: Arc<PodNetwork>,
+    pub(crate) memory: Arc<MemoryAccount>,
+    pub(crate) platform: Arc<Platform>,
+}
+
+impl fmt::Debug for GuestNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GuestNetwork").field("uid", &self.uid).field("pod", &self.pod).finish_non_exhaustive()
+    }
+}
+
+/// The sockets of a guest.
+pub(crate) struct Sockets<'a> {
+    pub(crate) net: &'a GuestNetwork,
+    pub(crate) table: &'a mut ResourceTable,
+}
+
+/// Tells the linker which state the socket functions get.
+pub(crate) struct HasSockets;
+
+impl HasData for HasSockets {
+    type Data<'a> = Sockets<'a>;
+}
+
+/// The kind of a socket's addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Family {
+    V4,
+    V6,
+}
+
+impl Family {
+    /// Whether an address is of this kind.
+    fn has(self, address: IpAddr) -> bool {
+        address.is_ipv6() == (self == Self::V6)
+    }
+
+    /// Whether a socket of this kind may bind or connect to an address. WASI allows only unicast, and no IPv4-mapped IPv6 address.
+    fn admits(self, address: IpAddr) -> bool {
+        self.has(address)
+            && address.to_canonical() == address
+            && !address.is_multicast()
+            && address != Ipv4Addr::BROADCAST
+    }
+
+    /// An address as a socket of this kind tells it.
+    fn show(self, address: SocketAddr) -> SocketAddr {
+        match (self, address.ip()) {
+            (Self::V6, IpAddr::V4(ip)) => SocketAddr::new(ip.to_ipv6_mapped().into(), address.port()),
+            _ => address,
+        }
+    }
+}
+
+/// Why a socket operation fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Fault {
+    #[error("invalid argument")]
+    InvalidArgument,
+    #[error("invalid state")]
+    InvalidState,
+    #[error("the pod has as many sockets as it may")]
+    TooMany,
+    #[error("the address is not the pod's")]
+    NotBindable,
+    #[error("address already in use")]
+    InUse,
+    #[error("no route to host")]
+    Unreachable,
+    #[error("connection refused")]
+    Refused,
+    #[error("the pod does not allow this host")]
+    Denied,
+    #[error("the connection is broken")]
+    Broken,
+    /// A write after the peer has closed the connection.
+    #[error("broken pipe")]
+    BrokenPipe,
+    #[error("timed out")]
+    Timeout,
+    #[error("the datagram is too large")]
+    TooLarge,
+    /// It ends the guest.
+    #[error(transparent)]
+    Exceeded(#[from] MemoryExceeded),
+}
+
+impl From<&OpenError> for Fault {
+    fn from(error: &OpenError) -> Self {
+        let says = |words: &str| error.0.contains(words);
+        match () {
+            () if says("i/o timeout") || says("timed out") => Self::Timeout,
+            () if says("no route to host") || says("unreachable") || says("not reachable") => Self::Unreachable,
+            () if says("out of open files") => Self::TooMany,
+            () => Self::Refused,
+        }
+    }
+}
+
+/// Whether a socket can be connected to an address, or send to it.
+fn is_remote(address: SocketAddr) -> bool {
+    let is_one = match address.ip().to_canonical() {
+        IpAddr::V4(ip) => !ip.is_unspecified() && !ip.is_multicast() && !ip.is_broadcast(),
+        IpAddr::V6(ip) => !ip.is_unspecified() && !ip.is_multicast(),
+    };
+    is_one && address.port() != 0
+}
+
+/// Our resource behind a handle of the bindings.
+fn own<Theirs, Ours>(handle: &Resource<Theirs>) -> Resource<Ours>
+where
+    Theirs: 'static,
+    Ours: 'static,
+{
+    Resource::new_borrow(handle.rep())
+}

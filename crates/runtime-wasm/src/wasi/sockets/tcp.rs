@@ -1,0 +1,402 @@
+//! Sockets for streams: bound, listening, connecting, connected.
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use coracle_runtime::{ByteStream, Destination, OpenError};
+use tokio::io::DuplexStream;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::compat::TokioAsyncReadCompatExt as _;
+
+use super::connection::{Reader, Stream, Writer, split};
+use super::{ACCEPTED_BYTES, BUFFER, CONNECTION_BYTES, Family, Fault, GuestNetwork, is_remote};
+use crate::http::application::SocketUse;
+use crate::memory::{Held, MemoryAccount};
+use crate::network::pipe::Inside;
+use crate::network::{Claim, Holder, Side, sides};
+
+/// The most connections that wait to be accepted; as many as a guest gets that asks for no number, which is the standard library's.
+const BACKLOG_MAX: usize = 128;
+/// How long a connection waits for room in the backlog. A slow guest makes room sooner. If the guest hangs, the refused client tries the next
+/// endpoint.
+const PLACE_WAIT: Duration = Duration::from_secs(1);
+
+/// Where connections to a bound socket arrive.
+#[derive(Debug)]
+pub(crate) struct Arrivals {
+    /// Set while it listens.
+    queue: Mutex<Option<mpsc::Sender<Arrived>>>,
+    memory: Arc<MemoryAccount>,
+}
+
+/// A connection that waits to be accepted.
+#[derive(Debug)]
+struct Arrived {
+    stream: DuplexStream,
+    at: SocketAddr,
+    from: SocketAddr,
+    held: Held,
+}
+
+impl Arrivals {
+    /// Begins to queue connections.
+    fn open(&self, backlog: usize) -> Backlog {
+        let (sender, queue) = mpsc::channel(backlog);
+        *self.queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        Arc::new(Mutex::new(queue))
+    }
+
+    /// Queues a connection, and waits briefly if the backlog is full. `None`: the listener is gone, or has no room or memory.
+    pub(crate) fn connect(
+        &self,
+        at: SocketAddr,
+        from: SocketAddr,
+    ) -> impl Future<Output = Option<ByteStream>> + Send + use<> {
+        let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let memory = Arc::clone(&self.memory);
+        async move {
+            let place = match queue?.try_reserve_owned() {
+                Ok(place) => place,
+                Err(TrySendError::Full(queue)) => timeout(PLACE_WAIT, queue.reserve_owned()).await.ok()?.ok()?,
+                Err(TrySendError::Closed(_)) => return None,
+            };
+            let held = memory.hold(ACCEPTED_BYTES).ok()?;
+            let (theirs, stream) = tokio::io::duplex(BUFFER);
+            place.send(Arrived { stream, at, from, held });
+            Some(Box::pin(theirs.compat()) as ByteStream)
+        }
+    }
+}
+
+/// The connections that wait for a listener.
+type Backlog = Arc<Mutex<mpsc::Receiver<Arrived>>>;
+
+/// The queue of a socket that listens.
+#[derive(Debug)]
+pub(crate) struct Accepting {
+    net: GuestNetwork,
+    family: Family,
+    queue: Backlog,
+    /// The connection that a readiness check has taken from the queue.
+    ahead: Option<Arrived>,
+}
+
+impl Accepting {
+    /// Ready when there is a connection to accept.
+    pub(crate) fn poll_arrived(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.ahead.is_none() {
+            let next = self.queue.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(cx);
+            match ready!(next) {
+                Some(arrived) => self.ahead = Some(arrived),
+                // The socket is gone, so no caller will poll again.
+                None => return Poll::Pending,
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// The next connection. One for which there is no socket left stays in the queue.
+    pub(crate) fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<Result<TcpSocket, Fault>> {
+        ready!(self.poll_arrived(cx));
+        let Some(permit) = self.net.pod.socket() else { return Poll::Ready(Err(Fault::TooMany)) };
+        let Some(Arrived { stream, at, from, held }) = self.ahead.take() else { return Poll::Pending };
+        let (reader, writer) = split(Box::new(stream), held, &self.net.io);
+        let connected = Connected { at, peer: from, reader: Some(reader), writer: Some(writer), _claim: None };
+        Poll::Ready(Ok(TcpSocket::with(self.net.clone(), self.family, permit, State::Connected(connected))))
+    }
+
+    /// Turns the next connection away.
+    pub(crate) fn refuse(&mut self) {
+        self.ahead = None;
+    }
+}
+
+/// Options that the runtime only stores. The virtual network loses nothing, so it needs no keepalive or hop count.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Options {
+    pub(crate) keep_alive: bool,
+    /// Nanoseconds.
+    pub(crate) idle: u64,
+    /// Nanoseconds.
+    pub(crate) interval: u64,
+    pub(crate) count: u32,
+    pub(crate) hops: u8,
+    pub(crate) receive_buffer: u64,
+    pub(crate) send_buffer: u64,
+}
+
+impl Default for Options {
+    /// Linux' defaults.
+    fn default() -> Self {
+        let second = 1_000_000_000;
+        let (receive_buffer, send_buffer) = (BUFFER as u64, BUFFER as u64);
+        let (idle, interval) = (7_200 * second, 75 * second);
+        Self { keep_alive: false, idle, interval, count: 9, hops: 64, receive_buffer, send_buffer }
+    }
+}
+
+/// A socket for a stream.
+pub(crate) struct TcpSocket {
+    net: GuestNetwork,
+    pub(crate) family: Family,
+    pub(crate) options: Options,
+    backlog: usize,
+    state: State,
+    _permit: OwnedSemaphorePermit,
+}
+
+enum State {
+    New,
+    Bound(Bound),
+    /// The socket shares the backlog, because it still listens after a WASI 0.3 guest has dropped the stream of connections.
+    Listening {
+        bound: Bound,
+        _backlog: Backlog,
+    },
+    Connecting(Connecting),
+    Connected(Connected),
+    /// A connection was not to be had.
+    Failed(Fault),
+}
+
+struct Bound {
+    at: SocketAddr,
+    arrivals: Arc<Arrivals>,
+    /// The connections from before `listen`. In a shared sandbox the kernel accepts clients from `bind` on.
+    early: Option<Backlog>,
+    claim: Claim,
+}
+
+struct Connecting {
+    at: SocketAddr,
+    peer: SocketAddr,
+    dialing: JoinHandle<Result<ByteStream, OpenError>>,
+    held: Option<Held>,
+    claim: Option<Claim>,
+}
+
+impl Drop for Connecting {
+    fn drop(&mut self) {
+        self.dialing.abort();
+    }
+}
+
+struct Connected {
+    at: SocketAddr,
+    peer: SocketAddr,
+    /// Both until they are taken.
+    reader: Option<Reader>,
+    writer: Option<Writer>,
+    _claim: Option<Claim>,
+}
+
+impl TcpSocket {
+    pub(crate) fn new(net: &GuestNetwork, family: Family) -> Result<Self, Fault> {
+        let permit = net.pod.socket().ok_or(Fault::TooMany)?;
+        Ok(Self::with(net.clone(), family, permit, State::New))
+    }
+
+    fn with(net: GuestNetwork, family: Family, permit: OwnedSemaphorePermit, state: State) -> Self {
+        Self { net, family, options: Options::default(), backlog: BACKLOG_MAX, state, _permit: permit }
+    }
+
+    /// Binds to a port; 0 picks a free one.
+    pub(crate) fn bind(&mut self, at: SocketAddr) -> Result<(), Fault> {
+        if !matches!(self.state, State::New) {
+            return Err(Fault::InvalidState);
+        }
+        if !self.family.admits(at.ip()) {
+            return Err(Fault::InvalidArgument);
+        }
+        let sides = sides(&self.net.pod, at.ip()).ok_or(Fault::NotBindable)?;
+        let arrivals = Arc::new(Arrivals { queue: Mutex::default(), memory: Arc::clone(&self.net.memory) });
+        let early = self.net.pod.is_shared.then(|| arrivals.open(self.backlog));
+        let holder = Holder::Stream(Arc::clone(&arrivals));
+        let claim =
+            self.net.network.claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder).ok_or(Fault::InUse)?;
+        let at = SocketAddr::new(at.ip(), claim.port);
+        self.state = State::Bound(Bound { at, arrivals, early, claim });
+        Ok(())
+    }
+
+    /// Binds a socket that is to listen and has no port yet to any.
+    pub(crate) fn bind_anywhere(&mut self) -> Result<(), Fault> {
+        let any: std::net::IpAddr = match self.family {
+            Family::V4 => std::net::Ipv4Addr::UNSPECIFIED.into(),
+            Family::V6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
+        };
+        self.bind((any, 0).into())
+    }
+
+    pub(crate) fn is_bound(&self) -> bool {
+        !matches!(self.state, State::New)
+    }
+
+    pub(crate) fn is_listening(&self) -> bool {
+        matches!(self.state, State::Listening { .. })
+    }
+
+    /// How many connections may wait; a hint, as for any socket.
+    pub(crate) fn set_backlog(&mut self, wanted: u64) -> Result<(), Fault> {
+        if wanted == 0 {
+            return Err(Fault::InvalidArgument);
+        }
+        match self.state {
+            State::New | State::Bound(_) => {
+                self.backlog = usize::try_from(wanted).unwrap_or(BACKLOG_MAX).min(BACKLOG_MAX);
+                Ok(())
+            }
+            // A listening socket keeps its backlog.
+            State::Listening { .. } => Ok(()),
+            _ => Err(Fault::InvalidState),
+        }
+    }
+
+    /// Begins to take connections.
+    pub(crate) fn listen(&mut self) -> Result<Accepting, Fault> {
+        match std::mem::replace(&mut self.state, State::New) {
+            State::Bound(mut bound) => {
+                let queue = bound.early.take().unwrap_or_else(|| bound.arrivals.open(self.backlog));
+                if !bound.at.ip().is_loopback() {
+                    self.net.platform.listens_on(bound.at.port());
+                }
+                self.state = State::Listening { bound, _backlog: Arc::clone(&queue) };
+                Ok(Accepting { net: self.net.clone(), family: self.family, queue, ahead: None })
+            }
+            other => {
+                self.state = other;
+                Err(Fault::InvalidState)
+            }
+        }
+    }
+
+    /// Begins to connect.
+    pub(crate) fn start_connect(&mut self, to: SocketAddr) -> Result<(), Fault> {
+        if !matches!(self.state, State::New | State::Bound(_)) {
+            return Err(Fault::InvalidState);
+        }
+        if !is_remote(to) || !self.family.admits(to.ip()) {
+            return Err(Fault::InvalidArgument);
+        }
+        let hosts = &self.net.platform.hosts;
+        if !hosts.router_allows(to, |host, port| SocketUse::Tcp(host, port))
+            || (self.net.pod.side(to.ip()).is_none() && !hosts.allows_socket(to))
+        {
+            return Err(Fault::Denied);
+        }
+        // More than the container may have: that ends the guest, before anything is opened.
+        let held = self.net.memory.hold(CONNECTION_BYTES)?;
+        let (port, claim) = match std::mem::replace(&mut self.state, State::New) {
+            State::Bound(bound) => (bound.claim.port, Some(bound.claim)),
+            _ => (self.net.pod.ephemeral(), None),
+        };
+        let dial = SocketAddr::new(to.ip(), to.port());
+        let side = self.net.pod.side(dial.ip());
+        let at = SocketAddr::new(self.net.pod.address_at(side.unwrap_or(Side::Own), dial.is_ipv6()), port);
+        let dialing = self.dial(dial, side, at);
+        self.state = State::Connecting(Connecting { at, peer: to, dialing, held: Some(held), claim });
+        Ok(())
+    }
+
+    fn dial(&self, to: SocketAddr, side: Option<Side>, at: SocketAddr) -> JoinHandle<Result<ByteStream, OpenError>> {
+        if side.is_some() {
+            return self.net.io.spawn(self.net.network.connect(&*self.net.host, &self.net.uid, to, Some(at)));
+        }
+        let destination = Destination { host: to.ip().to_string(), port: to.port() };
+        self.net.io.spawn(self.net.pod.files.dial(|| self.net.host.connect(&self.net.uid, destination)))
+    }
+
+    /// Ready when it is connected, or not to be.
+    pub(crate) fn poll_connected(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Fault>> {
+        let connecting = match &mut self.state {
+            State::Connecting(connecting) => connecting,
+            State::Connected(_) => return Poll::Ready(Ok(())),
+            State::Failed(fault) => return Poll::Ready(Err(*fault)),
+            _ => return Poll::Ready(Err(Fault::InvalidState)),
+        };
+        let dialed = ready!(Pin::new(&mut connecting.dialing).poll(cx));
+        let (at, peer, claim) = (connecting.at, connecting.peer, connecting.claim.take());
+        let held = connecting.held.take();
+        let (state, result) = match (dialed, held) {
+            (Ok(Ok(stream)), Some(held)) => {
+                let stream: Box<dyn Stream> = Box::new(Inside(stream));
+                let (reader, writer) = split(stream, held, &self.net.io);
+                let (reader, writer) = (Some(reader), Some(writer));
+                (State::Connected(Connected { at, peer, reader, writer, _claim: claim }), Ok(()))
+            }
+            (Ok(Err(error)), _) => {
+                let fault = Fault::from(&error);
+                tracing::debug!(pod = %self.net.uid, %peer, %error, "a guest's connection failed");
+                (State::Failed(fault), Err(fault))
+            }
+            _ => (State::Failed(Fault::Broken), Err(Fault::Broken)),
+        };
+        self.state = state;
+        Poll::Ready(result)
+    }
+
+    /// The connection's way in, once.
+    pub(crate) fn take_reader(&mut self) -> Result<Reader, Fault> {
+        match &mut self.state {
+            State::Connected(connected) => connected.reader.take().ok_or(Fault::InvalidState),
+            _ => Err(Fault::InvalidState),
+        }
+    }
+
+    /// Its way out, once.
+    pub(crate) fn take_writer(&mut self) -> Result<Writer, Fault> {
+        match &mut self.state {
+            State::Connected(connected) => connected.writer.take().ok_or(Fault::InvalidState),
+            _ => Err(Fault::InvalidState),
+        }
+    }
+
+    pub(crate) fn local_address(&self) -> Result<SocketAddr, Fault> {
+        let at = match &self.state {
+            State::Bound(bound) | State::Listening { bound, .. } => bound.at,
+            State::Connecting(connecting) => connecting.at,
+            State::Connected(connected) => connected.at,
+            State::New | State::Failed(_) => return Err(Fault::InvalidState),
+        };
+        Ok(self.family.show(at))
+    }
+
+    pub(crate) fn remote_address(&self) -> Result<SocketAddr, Fault> {
+        match &self.state {
+            State::Connected(connected) => Ok(self.family.show(connected.peer)),
+            _ => Err(Fault::InvalidState),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::memory::NodeMemory;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_waits_a_while_for_a_place_where_as_many_wait_as_may() {
+        let memory = Arc::new(MemoryAccount::new(None, Arc::new(NodeMemory::new(u64::MAX))));
+        let (sender, mut queue) = mpsc::channel(1);
+        let arrivals = Arrivals { queue: Mutex::new(Some(sender)), memory };
+        let here = SocketAddr::from(([127, 0, 0, 1], 1));
+        let connect = || Box::pin(arrivals.connect(here, here));
+        assert!(connect().await.is_some());
+        let mut second = connect();
+        assert!((&mut second).now_or_never().is_none());
+        assert!(queue.recv().await.is_some());
+        assert!(second.await.is_some());
+        // The backlog stays full for this connection.
+        assert!(connect().await.is_none());
+        drop(queue);
+        assert!(connect().now_or_never().expect("nobody listens any more").is_none());
+    }
+}

@@ -1,0 +1,167 @@
+//! Listening sockets for core modules, so that the stock toolchains of Go, C and zig can build servers.
+//!
+//! WASI 0.1 can accept connections but cannot bind: the host has to supply the listener. Here the descriptor `100000 + PORT` is a TCP
+//! listener at that port of the pod. It opens at its first use. Calls about lower descriptors go to `filesystem/wasi1.rs` or to wasmtime.
+
+mod descriptors;
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+use wasmtime::{AsContextMut as _, Caller, Extern, Linker};
+use wasmtime_wasi::p1::types::{
+    Errno, Error, Event, EventFdReadwrite, Eventrwflags, Eventtype, Subscription, SubscriptionU,
+};
+use wasmtime_wasi::p1::wasi_snapshot_preview1::{
+    WasiSnapshotPreview1 as _, {self as abi},
+};
+use wiggle::{GuestMemory, GuestPtr, GuestType as _};
+
+pub(crate) use self::descriptors::Descriptors;
+use self::descriptors::{Call, is_socket, pointer};
+use crate::container::guest::Guest;
+use crate::wasi::filesystem::wasi1::descriptors as files;
+
+/// The module that guests import WASI 0.1 from.
+pub(crate) const MODULE: &str = "wasi_snapshot_preview1";
+/// The most subscriptions of one wait that includes sockets.
+const SUBSCRIPTIONS_MAX: u32 = 16_384;
+
+/// Replaces the functions of WASI 0.1 that apply to sockets. The linker must allow shadowing.
+pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
+    // Each row has a function, its arguments after the descriptor, and how to call it for a socket and for any other descriptor.
+    macro_rules! by_descriptor {
+        ($($name:ident($($argument:ident: $type:ty),*) => ours $(.$ours:tt)?, $others:ident $([$state:ident])? $(.$theirs:tt)?;)*) => {$(
+            linker.func_wrap_async(MODULE, stringify!($name), |mut caller, (fd, $($argument),*): (i32, $($type),*)| {
+                Box::new(async move {
+                    let export = caller.get_export("memory");
+                    let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
+                    let guest = &mut **guest;
+                    if !is_socket(fd as u32) {
+                        return $others::$name(&mut (*guest)$(.$state)?, &mut memory, fd, $($argument),*)$(.$theirs)?;
+                    }
+                    let mut call = Call { open: &mut guest.descriptors, net: &guest.network, memory, fd: fd as u32 };
+                    errno(call.$name($($argument),*)$(.$ours)?)
+                })
+            })?;
+        )*};
+    }
+    by_descriptor! {
+        fd_close() => ours, files.await;
+        fd_fdstat_get(out: i32) => ours, abi[wasi].await;
+        fd_fdstat_set_flags(flags: i32) => ours, files;
+        fd_filestat_get(out: i32) => ours, abi[wasi].await;
+        fd_read(buffers: i32, count: i32, out: i32) => ours.await, abi[wasi].await;
+        fd_write(buffers: i32, count: i32, out: i32) => ours.await, files.await;
+        sock_accept(flags: i32, out: i32) => ours.await, abi[wasi];
+        sock_recv(buffers: i32, count: i32, flags: i32, out: i32, out_flags: i32) => ours.await, abi[wasi];
+        sock_send(buffers: i32, count: i32, flags: i32, out: i32) => ours.await, abi[wasi];
+        sock_shutdown(how: i32) => ours, abi[wasi];
+    }
+    linker.func_wrap_async(
+        MODULE,
+        "poll_oneoff",
+        |mut caller, (wanted, events, count, out): (i32, i32, i32, i32)| {
+            Box::new(async move {
+                let export = caller.get_export("memory");
+                let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
+                let Some(read) = with_sockets(&memory, pointer(wanted), count as u32) else {
+                    return abi::poll_oneoff(&mut guest.wasi, &mut memory, wanted, events, count, out).await;
+                };
+                errno(Box::pin(wait(guest, read)).await.and_then(|happened| {
+                    memory.write(pointer(out), happened.len() as u32)?;
+                    for (index, event) in (0..).zip(happened) {
+                        memory.write(pointer::<Event>(events).add(index)?, event)?;
+                    }
+                    Ok(())
+                }))
+            })
+        },
+    )?;
+    Ok(())
+}
+
+/// The memory and the state of a calling guest, prepared as wasmtime's own functions expect them.
+pub(crate) fn enter<'a>(
+    caller: &'a mut Caller<'_, Guest>,
+    export: Option<&'a Extern>,
+) -> wasmtime::Result<(GuestMemory<'a>, &'a mut Guest)> {
+    let fuel = caller.as_context_mut().hostcall_fuel();
+    caller.data_mut().wasi.set_hostcall_fuel(fuel);
+    match export {
+        Some(Extern::Memory(memory)) => {
+            let (bytes, guest) = memory.data_and_store_mut(caller);
+            Ok((GuestMemory::Unshared(bytes), guest))
+        }
+        Some(Extern::SharedMemory(memory)) => Ok((GuestMemory::Shared(memory.data()), caller.data_mut())),
+        _ => Err(wasmtime::Error::msg("the module exports no `memory`")),
+    }
+}
+
+/// The number that a call returns, or the trap that ends the guest.
+pub(crate) fn errno(result: Result<(), Error>) -> wasmtime::Result<i32> {
+    result.map_or_else(Error::downcast, |()| Ok(Errno::Success)).map(|errno| errno as i32)
+}
+
+fn socket_of(subscription: &Subscription) -> Option<(u32, Eventtype)> {
+    let (fd, kind) = match &subscription.u {
+        SubscriptionU::FdRead(on) => (on.file_descriptor.into(), Eventtype::FdRead),
+        SubscriptionU::FdWrite(on) => (on.file_descriptor.into(), Eventtype::FdWrite),
+        SubscriptionU::Clock(_) => return None,
+    };
+    is_socket(fd).then_some((fd, kind))
+}
+
+/// The subscriptions of a wait that includes a socket. `None` leaves the call to wasmtime, and a plain sleep allocates nothing here.
+fn with_sockets(memory: &GuestMemory<'_>, first: GuestPtr<Subscription>, count: u32) -> Option<Vec<Subscription>> {
+    let read = |index: u32| memory.read(first.add(index).ok()?).ok();
+    if count > SUBSCRIPTIONS_MAX || (0..count).map_while(read).all(|wanted| socket_of(&wanted).is_none()) {
+        return None;
+    }
+    (0..count).map(read).collect()
+}
+
+/// Waits for sockets, clocks and other descriptors together.
+async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec<Event>, Error> {
+    let others = subscriptions.iter().filter(|wanted| socket_of(wanted).is_none()).cloned().collect();
+    let guest = &mut **guest;
+    let mut others = pin!(wait_in_wasmtime(&mut guest.wasi, others));
+    poll_fn(|cx| {
+        let (mut events, is_over) = match others.as_mut().poll(cx)? {
+            Poll::Ready(events) => (events, true),
+            Poll::Pending => (Vec::new(), false),
+        };
+        for wanted in &subscriptions {
+            if let Some((fd, type_)) = socket_of(wanted)
+                && let Poll::Ready(error) = guest.descriptors.poll_ready(&guest.network, fd, type_, cx)
+            {
+                let fd_readwrite = EventFdReadwrite { nbytes: 1, flags: Eventrwflags::empty() };
+                events.push(Event { userdata: wanted.userdata, error, type_, fd_readwrite });
+            }
+        }
+        if is_over || !events.is_empty() { Poll::Ready(Ok(events)) } else { Poll::Pending }
+    })
+    .await
+}
+
+/// wasmtime reads subscriptions from a guest's memory only, so it gets a small memory that holds its part of them.
+async fn wait_in_wasmtime(
+    wasi: &mut wasmtime_wasi::p1::WasiP1Ctx,
+    wanted: Vec<Subscription>,
+) -> Result<Vec<Event>, Error> {
+    if wanted.is_empty() {
+        return std::future::pending().await;
+    }
+    let (count, align) = (wanted.len() as u32, Subscription::guest_align());
+    let mut bytes = vec![0_u8; (count * (Subscription::guest_size() + Event::guest_size())) as usize + align];
+    let start = bytes.as_ptr().align_offset(align);
+    let mut memory = GuestMemory::Unshared(&mut bytes[start..]);
+    let first = GuestPtr::<Subscription>::new(0);
+    let events = first.add(count)?.cast::<Event>();
+    for (index, subscription) in (0..).zip(wanted) {
+        memory.write(first.add(index)?, subscription)?;
+    }
+    let happened = wasi.poll_oneoff(&mut memory, first, events, count).await?;
+    (0..happened).map(|index| Ok(memory.read(events.add(index)?)?)).collect()
+}

@@ -1,0 +1,213 @@
+//! A guest's standard output and error, handed to the host as they are written.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use coracle_runtime::{ContainerId, LogStream, RuntimeHost};
+use tokio::io::AsyncWrite;
+use wasmtime_wasi::cli::{IsTerminal, StdoutStream};
+use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
+
+use crate::cpu::slices;
+use crate::network::flow::{Flow, with_returns};
+
+/// The most a guest may write at once, in bytes: the limit of a blocking write in WASI 0.2. Each may be the end of a line, and a line
+/// takes the log a ten-thousandth of a millisecond.
+const WRITE_MAX: usize = 4 << 10;
+
+/// The most clients that are attached to a container at one time: a further one is in the first one's place.
+const ATTACHED_MAX: usize = 16;
+
+/// The clients that are attached to a container. A guest waits for the slowest of them, as it does for a terminal.
+#[derive(Debug, Default)]
+pub(crate) struct Outputs {
+    /// Whether the container's streams are a terminal, which has one output.
+    pub(crate) terminal: bool,
+    any: AtomicBool,
+    /// Whether the container has exited. It is read and written under the lock of `attached`.
+    has_ended: AtomicBool,
+    attached: Mutex<Vec<(LogStream, Flow)>>,
+}
+
+impl Outputs {
+    pub(crate) fn new(terminal: bool) -> Self {
+        Self { terminal, ..Self::default() }
+    }
+
+    /// Another client reads one of the outputs from now on.
+    pub(crate) fn add(&self, stream: LogStream, flow: Flow) {
+        let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
+        // The container may have exited since the client found it running.
+        if self.has_ended.load(Ordering::Relaxed) {
+            return flow.end();
+        }
+        if attached.len() >= ATTACHED_MAX {
+            attached.remove(0).1.end();
+        }
+        attached.push((stream, flow));
+        self.any.store(true, Ordering::Release);
+    }
+
+    /// The queues of one output that still have a reader.
+    fn of(&self, stream: LogStream) -> Vec<Flow> {
+        if !self.any.load(Ordering::Acquire) {
+            return Vec::new();
+        }
+        let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
+        attached.retain(|(_, flow)| flow.room().is_some());
+        self.any.store(!attached.is_empty(), Ordering::Release);
+        attached.iter().filter(|(of, _)| *of == stream).map(|(_, flow)| flow.clone()).collect()
+    }
+
+    /// The container has written its last.
+    pub(crate) fn end(&self) {
+        let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
+        self.has_ended.store(true, Ordering::Relaxed);
+        attached.drain(..).for_each(|(_, flow)| flow.end());
+    }
+}
+
+/// One of a container's outputs.
+#[derive(Clone, Debug)]
+pub(crate) struct Log {
+    host: Arc<dyn RuntimeHost>,
+    container: ContainerId,
+    stream: LogStream,
+    outputs: Arc<Outputs>,
+}
+
+impl Log {
+    pub(crate) fn new(
+        host: Arc<dyn RuntimeHost>,
+        container: ContainerId,
+        stream: LogStream,
+        outputs: Arc<Outputs>,
+    ) -> Self {
+        let stream = if outputs.terminal { LogStream::Stdout } else { stream };
+        Self { host, container, stream, outputs }
+    }
+
+    pub(crate) fn put(&self, bytes: &[u8]) {
+        if self.outputs.terminal { self.put_as_it_is(&with_returns(bytes)) } else { self.put_as_it_is(bytes) }
+    }
+
+    fn put_as_it_is(&self, bytes: &[u8]) {
+        // List the clients before writing the log. A client that reads the log and then attaches must not get these bytes again.
+        let attached = self.outputs.of(self.stream);
+        self.host.log(&self.container, self.stream, bytes);
+        for flow in attached {
+            flow.put(bytes);
+        }
+    }
+
+    /// Whether every attached client has room for `bytes`. Otherwise registers the waker.
+    pub(crate) fn poll_room(&self, context: &Context<'_>, bytes: usize) -> bool {
+        self.outputs.of(self.stream).iter().all(|flow| flow.poll_room(context, bytes))
+    }
+
+    /// Waits until every attached client takes more.
+    pub(crate) async fn writable(&self) {
+        for flow in self.outputs.of(self.stream) {
+            flow.writable().await;
+        }
+    }
+
+    /// Writes a line of the runtime's own.
+    pub(crate) fn line(&self, text: &str) {
+        self.put(format!("{}\n", text.trim_end()).as_bytes());
+    }
+}
+
+impl IsTerminal for Log {
+    fn is_terminal(&self) -> bool {
+        self.outputs.terminal
+    }
+}
+
+impl StdoutStream for Log {
+    fn async_stream(&self) -> Box<dyn AsyncWrite + Send + Sync> {
+        Box::new(self.clone())
+    }
+
+    /// Written through at once: a buffer would lose a crashing guest's last words.
+    fn p2_stream(&self) -> Box<dyn OutputStream> {
+        Box::new(self.clone())
+    }
+}
+
+impl OutputStream for Log {
+    fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
+        self.put(&bytes);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> StreamResult<()> {
+        Ok(())
+    }
+
+    fn check_write(&mut self) -> StreamResult<usize> {
+        // An attached client that stops reading blocks the guest.
+        Ok(self.outputs.of(self.stream).iter().filter_map(Flow::room).fold(WRITE_MAX, usize::min))
+    }
+}
+
+impl Pollable for Log {
+    fn ready<'life, 'future>(&'life mut self) -> Pin<Box<dyn Future<Output = ()> + Send + 'future>>
+    where
+        'life: 'future,
+        Self: 'future,
+    {
+        let flows = self.outputs.of(self.stream);
+        Box::pin(async move {
+            std::future::poll_fn(|context| slices::poll_yield(context)).await;
+            for flow in flows {
+                flow.writable().await;
+            }
+        })
+    }
+}
+
+impl AsyncWrite for Log {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(slices::poll_yield(context));
+        // An attached client that stops reading blocks the guest.
+        if !self.poll_room(context, 1) {
+            return Poll::Pending;
+        }
+        let count = bytes.len().min(WRITE_MAX);
+        self.put(&bytes[..count]);
+        Poll::Ready(Ok(count))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::io::AsyncReadExt as _;
+    use tokio_util::compat::FuturesAsyncReadCompatExt as _;
+
+    use super::*;
+    use crate::network::flow::FromGuest;
+
+    #[test]
+    fn a_client_that_attaches_just_after_the_exit_reads_the_end_of_the_output() {
+        let outputs = Outputs::new(false);
+        outputs.end();
+        let flow = Flow::default();
+        outputs.add(LogStream::Stdout, flow.clone());
+        let read = FromGuest(flow).compat().read(&mut [0; 1]).now_or_never();
+        assert_eq!(read.map(Result::unwrap), Some(0));
+    }
+}
