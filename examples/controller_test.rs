@@ -83,7 +83,8 @@ mod sleeper {
 /// A cluster under virtual time, with the controller running against it.
 async fn cluster_with_sleeper() -> anyhow::Result<Cluster> {
     let cluster = Cluster::builder().clock(ClusterClock::Virtual).fake_nodes(2).seed(1).start().await?;
-    let (start, origin) = (cluster.now(), tokio::time::Instant::now());
+    let start = cluster.now();
+    let origin = tokio::time::Instant::now();
     let clock = Box::new(move || start + origin.elapsed());
     tokio::spawn(sleeper::run(sleeper::Context { client: cluster.client(), clock }));
     Ok(cluster)

@@ -35,7 +35,8 @@ async fn main() -> anyhow::Result<()> {
     let listed = pods.list(&ListParams::default().labels("app=express-api")).await?;
     for pod in &listed {
         let status = pod.status.as_ref();
-        let (phase, address) = (status.and_then(|s| s.phase.as_deref()), status.and_then(|s| s.pod_ip.as_deref()));
+        let phase = status.and_then(|s| s.phase.as_deref());
+        let address = status.and_then(|s| s.pod_ip.as_deref());
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         println!("          {name}  {}  {}", phase.unwrap_or("?"), address.unwrap_or("?"));
     }

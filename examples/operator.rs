@@ -134,7 +134,8 @@ impl Operator {
     }
 
     async fn apply(&self, website: &Website) -> kube::Result<()> {
-        let (name, owners) = (website.name_any(), [website.controller_owner_ref(&())]);
+        let name = website.name_any();
+        let owners = [website.controller_owner_ref(&())];
         self.publish(website, json!({&website.spec.host: name})).await?;
         if self.create_key(website).await? || !self.has(Bug::TakesKeyForService) {
             let spec = json!({"selector": {"website": name}, "ports": [{"port": 80}]});
@@ -184,7 +185,8 @@ impl Operator {
 
     /// Creates the Secret with the key of a website's sessions, and returns whether it was missing.
     async fn create_key(&self, website: &Website) -> kube::Result<bool> {
-        let (name, secrets) = (format!("{}-key", website.name_any()), self.api::<Secret>(website));
+        let name = format!("{}-key", website.name_any());
+        let secrets = self.api::<Secret>(website);
         let mut metadata = ObjectMeta {
             owner_references: Some(website.controller_owner_ref(&()).into_iter().collect()),
             ..ObjectMeta::default()
@@ -206,7 +208,8 @@ impl Operator {
     }
 
     async fn delete_claim(&self, website: &Website) -> kube::Result<()> {
-        let (name, claims) = (website.name_any(), self.api::<PersistentVolumeClaim>(website));
+        let name = website.name_any();
+        let claims = self.api::<PersistentVolumeClaim>(website);
         if claims.get_opt(&name).await?.is_some() {
             claims.delete(&name, &DeleteParams::default()).await?;
         }

@@ -12,7 +12,8 @@ struct Fetch;
 impl wasip3::exports::http::handler::Guest for Fetch {
     async fn handle(_request: Request) -> Result<Response, ErrorCode> {
         let setting = |name| std::env::var(name).expect("the bench sets it");
-        let (server, times) = (setting("SERVER"), setting("TIMES").parse().expect("it is a number"));
+        let server = setting("SERVER");
+        let times = setting("TIMES").parse().expect("it is a number");
         for _ in 1..times {
             let (body, _) = Response::consume_body(fetch(&server).await?, wit_future::new(|| Ok(())).1);
             assert_eq!(body.collect().await, ANSWER);

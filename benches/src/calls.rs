@@ -107,15 +107,17 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
         |interface: Interface| Cluster::builder().interface(interface.unrestricted()).image("library", library.clone());
     // The service behind the proxy imports nothing that may block its thread, and neither does this library.
     let cluster = builder(interface.clone().non_blocking()).image("echo", std::fs::read(guests.join("echo3.wasm"))?);
-    let (cluster, other) = (cluster.start().await?, builder(interface).start().await?);
+    let cluster = cluster.start().await?;
+    let other = builder(interface).start().await?;
     let blocking = serve(&other, "pooled", "library", "pooled").await?;
-    let (pooled, per_call) =
-        (serve(&cluster, "pooled", "library", "pooled").await?, serve(&cluster, "new", "library", "per-call").await?);
+    let pooled = serve(&cluster, "pooled", "library", "pooled").await?;
+    let per_call = serve(&cluster, "new", "library", "per-call").await?;
     serve(&cluster, "http", "echo", "pooled").await?;
 
     let pre = link_bare(&library).map_err(plain)?;
     let bare = || {
-        let (pre, mut store) = (pre.clone(), Store::new(pre.engine(), Bare::default()));
+        let mut store = Store::new(pre.engine(), Bare::default());
+        let pre = pre.clone();
         async move { anyhow::Ok((pre.instantiate_async(&mut store).await.map_err(plain)?, store)) }
     };
 
@@ -159,11 +161,9 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
                 Ok(())
             }
         });
-        let (own, may_block, new) = (
-            each(AT_ONCE, 2_000, |calls| echo(pooled.clone(), calls)),
-            each(AT_ONCE, 1_000, |calls| echo(blocking.clone(), calls)),
-            each(AT_ONCE, 200, |calls| echo(per_call.clone(), calls)),
-        );
+        let own = each(AT_ONCE, 2_000, |calls| echo(pooled.clone(), calls));
+        let may_block = each(AT_ONCE, 1_000, |calls| echo(blocking.clone(), calls));
+        let new = each(AT_ONCE, 200, |calls| echo(per_call.clone(), calls));
         let round = [
             bare_host.await?,
             own_host.await?,

@@ -175,7 +175,8 @@ async fn read(order: &Order, reads: &Reads) -> anyhow::Result<(Vec<Duration>, us
             Sender::Http2(sender)
         }
     };
-    let (mut times, mut size) = (Vec::new(), 0);
+    let mut times = Vec::new();
+    let mut size = 0;
     for _ in 0..reads.times {
         let request =
             request(order, reads.version, "GET", &reads.path).header("accept", &reads.accept).body(Full::default())?;
@@ -193,7 +194,8 @@ async fn read(order: &Order, reads: &Reads) -> anyhow::Result<(Vec<Duration>, us
 }
 
 async fn create(order: &Order, creates: Creates) -> anyhow::Result<f64> {
-    let (creates, next) = (Arc::new(creates), Arc::new(AtomicUsize::new(0)));
+    let creates = Arc::new(creates);
+    let next = Arc::new(AtomicUsize::new(0));
     let mut senders = Vec::new();
     for _ in 0..creates.connections {
         let io = connect(order, Version::Http1).await?;

@@ -45,7 +45,8 @@ const ROWS: [(&str, Target); 4] = [
 /// Measures the control plane of both binaries.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     side_by_side(report, ROWS, async |program, _, both| {
-        let (plain, with_operator) = (pod(program, both, false).await?, pod(program, both, true).await?);
+        let plain = pod(program, both, false).await?;
+        let with_operator = pod(program, both, true).await?;
         let [create, get] = requests(program, both).await?;
         Ok([plain, with_operator, create, get])
     })
@@ -131,8 +132,8 @@ async fn install_operator(api: &Api) -> anyhow::Result<()> {
         api.bytes("POST", &format!("/apis/admissionregistration.k8s.io/v1/{resource}"), &object).await?;
     }
     for resource in ["configmaps", "secrets"] {
-        let (path, object) =
-            (format!("/api/v1/namespaces/default/{resource}"), json!({"metadata": {"name": "refused"}}));
+        let path = format!("/api/v1/namespaces/default/{resource}");
+        let object = json!({"metadata": {"name": "refused"}});
         let refusal = api.bytes("POST", &path, &object).await.err().map(|error| error.to_string());
         ensure!(refusal.as_ref().is_some_and(|why| why.contains("operator")), "a write of {resource}: {refusal:?}");
     }

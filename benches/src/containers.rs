@@ -175,7 +175,8 @@ fn is_ready(pod: &Value) -> bool {
 
 /// Waits until `count` pods with this name prefix are Ready; gives the last of them. A watch costs the machine nothing while it waits.
 pub(crate) async fn ready(pods: &mut Watch, name: &str, count: usize) -> anyhow::Result<Value> {
-    let (mut done, mut last) = (BTreeSet::new(), Value::Null);
+    let mut done = BTreeSet::new();
+    let mut last = Value::Null;
     let waiting = async {
         loop {
             last = pods.next().await?;
@@ -193,8 +194,12 @@ pub(crate) async fn ready(pods: &mut Watch, name: &str, count: usize) -> anyhow:
 /// One pod after the other, each after the same calls of the Engine without a node. The Engine's share of a start is the time with an
 /// open request from the node.
 async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result<()> {
-    let (mut ours, mut added, mut own, mut asked) = (Vec::new(), Vec::new(), Vec::new(), 0);
-    let (mut client, mut pods) = (api.connect().await?, api.watch(NAMESPACE, None).await?);
+    let mut ours = Vec::new();
+    let mut added = Vec::new();
+    let mut own = Vec::new();
+    let mut asked = 0;
+    let mut client = api.connect().await?;
+    let mut pods = api.watch(NAMESPACE, None).await?;
     for round in 0..=STARTS {
         let began = Instant::now();
         pair().await?;
@@ -214,7 +219,9 @@ async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result
             asked += requests;
         }
     }
-    let (ours, added, own) = (median(ours), median(added), median(own));
+    let ours = median(ours);
+    let added = median(added);
+    let own = median(own);
     report.time("a pod of one container, from its creation until it is Ready, median", ours, Target::None);
     report.time("  of that the Engine was idle, median", added, Target::AtMost(10.0));
     report.figure("  requests to the Engine", asked as f64 / STARTS as f64, "a pod", Target::None);
@@ -224,7 +231,8 @@ async fn starts(report: &mut Report, api: &Api, relay: &Relay) -> anyhow::Result
 
 /// A hundred pods at once, and two hundred `docker run` at once.
 async fn many(report: &mut Report, api: &Api) -> anyhow::Result<()> {
-    let (mut client, mut pods) = (api.connect().await?, api.watch(NAMESPACE, None).await?);
+    let mut client = api.connect().await?;
+    let mut pods = api.watch(NAMESPACE, None).await?;
     let began = Instant::now();
     for number in 0..PODS {
         let pod = pod(&format!("many-{number}"), IMAGE, &["/bin/sleep", "1000000"]);

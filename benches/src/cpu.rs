@@ -68,7 +68,8 @@ pub(crate) async fn limits(report: &mut Report) -> anyhow::Result<()> {
 /// The cost of a node whose guests have ended. Its ticker should sleep.
 async fn idle(report: &mut Report) -> anyhow::Result<()> {
     tokio::time::sleep(WARM_UP).await;
-    let (cpu, started) = (CpuTime::of_all()?, Instant::now());
+    let cpu = CpuTime::of_all()?;
+    let started = Instant::now();
     tokio::time::sleep(WATCHED / 4).await;
     let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
     report.figure("processor time while no guest runs", used * 1e3, "ms/s", Target::None);
@@ -97,7 +98,8 @@ async fn work(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Resul
     let mut pod = pod(name, resources);
     pod["spec"]["containers"][0]["image"] = json!(COUNTS_IMAGE);
     pod["spec"]["restartPolicy"] = json!("Never");
-    let (succeeded, started) = (format!("metadata.name={name},status.phase=Succeeded"), Instant::now());
+    let succeeded = format!("metadata.name={name},status.phase=Succeeded");
+    let started = Instant::now();
     send(cluster, post(PODS, pod)).await?;
     while count(cluster, PODS, ("fieldSelector", succeeded.as_str())).await? == 0 {
         ensure!(started.elapsed() < PATIENCE, "the pod {name} has not succeeded");
@@ -129,7 +131,9 @@ async fn spin(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Resul
 async fn used(cluster: &Cluster, limit: u32, clock: fn() -> anyhow::Result<CpuTime>) -> anyhow::Result<(f64, f64)> {
     spin(cluster, "spin", &json!({"limits": {"cpu": format!("{limit}m")}})).await?;
     tokio::time::sleep(WARM_UP).await;
-    let (cpu, others, started) = (clock()?, CpuTime::beside_spinning()?, Instant::now());
+    let cpu = clock()?;
+    let others = CpuTime::beside_spinning()?;
+    let started = Instant::now();
     tokio::time::sleep(WATCHED).await;
     let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
     let beside = others.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
@@ -149,7 +153,8 @@ async fn answers(report: &mut Report, cluster: &Cluster) -> anyhow::Result<()> {
         spin(cluster, &format!("spin-{number}"), &json!({})).await?;
     }
     tokio::time::sleep(WARM_UP).await;
-    let (cpu, started) = (CpuTime::of_guests()?, Instant::now());
+    let cpu = CpuTime::of_guests()?;
+    let started = Instant::now();
     let busy = reads(cluster)?;
     let spun = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
     ensure!(spun > 0.0, "no guest spins");

@@ -27,7 +27,8 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
 }
 
 fn definition(number: usize, spec: &Value) -> Value {
-    let (group, plural) = (format!("g{}.example.com", number % GROUPS), format!("widget{number}s"));
+    let group = format!("g{}.example.com", number % GROUPS);
+    let plural = format!("widget{number}s");
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}});
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
@@ -51,7 +52,8 @@ fn request(method: Method, path: &str, body: &Value) -> Request {
 /// All rules are on `spec`, so a patch of one field evaluates all of them.
 async fn requests(report: &mut Report) -> anyhow::Result<()> {
     let rules = (0..FIELDS).flat_map(|number| {
-        let (own, next) = (format!("self.field{number}"), format!("self.field{}", (number + 1) % FIELDS));
+        let own = format!("self.field{number}");
+        let next = format!("self.field{}", (number + 1) % FIELDS);
         [
             format!("!has({own}) || size({own}) > 3"),
             format!("{own}.matches('^[a-z]+-[0-9]+$')"),
@@ -111,7 +113,8 @@ async fn many(report: &mut Report) -> anyhow::Result<()> {
     let cluster = Cluster::builder().nodes(0).start().await?;
     // The built-in documents are made once, for the first client.
     send(&cluster, get("/openapi/v3")).await?;
-    let (before, started) = (resident()?, Instant::now());
+    let before = resident()?;
+    let started = Instant::now();
     for number in 0..COUNT {
         send(&cluster, request(Method::Post, DEFINITIONS, &definition(number, &spec))).await?;
     }

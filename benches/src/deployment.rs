@@ -45,7 +45,8 @@ pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
 
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::builder().nodes(0).fake_nodes(100).data_dir(directory.path()).start().await?;
-    let (cpu, started) = (CpuTime::of_all()?, Instant::now());
+    let cpu = CpuTime::of_all()?;
+    let started = Instant::now();
     send(&cluster, post(DEPLOYMENTS, deployment("thousand", "example.com/app:1", 1000))).await?;
     until_count(&cluster, PODS, ("", ""), 1000).await?;
     report.time("  the same with 100 fake nodes that run them meanwhile", started.elapsed(), Target::AtMost(500.0));

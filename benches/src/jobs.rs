@@ -37,12 +37,14 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let mut images = Vec::new();
     let mut module = |name: &str, text: &str| {
-        let (image, file) = (format!("example.com/{name}:1"), directory.path().join(name));
+        let image = format!("example.com/{name}:1");
+        let file = directory.path().join(name);
         std::fs::write(&file, text)?;
         images.push((image.clone(), file));
         anyhow::Ok(json!({"name": "main", "image": image}))
     };
-    let (ends, sleeps) = (module("ends", wasm::ENDS)?, module("sleeps", wasm::SLEEPS)?);
+    let ends = module("ends", wasm::ENDS)?;
+    let sleeps = module("sleeps", wasm::SLEEPS)?;
     let extras = Extras { wasm: Some(WasmNode { pods: 1000, images }), ..Extras::default() };
     let member = Member::start(&directory.path().join("wasm"), free_address()?, None, &extras)?;
     Side { name: "WebAssembly", ends, sleeps, together: 300, outside: || Ok(0) }.measure(report, member).await?;
@@ -62,7 +64,8 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
 impl Side {
     async fn measure(&self, report: &mut Report, member: Member) -> anyhow::Result<()> {
         let api = member.api();
-        let (mut client, mut jobs) = (api.connect().await?, api.watch(JOBS, None).await?);
+        let mut client = api.connect().await?;
+        let mut jobs = api.watch(JOBS, None).await?;
         let mut run = async |name: String, container: &Value, is_reached: fn(&Value) -> bool| {
             let pod = json!({"restartPolicy": "Never", "containers": [container]});
             let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": {"template": {"spec": pod}}});

@@ -55,7 +55,8 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
 
 /// `None`: wasmtime is not on the path, or the program printed nothing.
 fn in_wasmtime(file: &Path) -> Option<Duration> {
-    let (started, mut command) = (Instant::now(), Command::new("wasmtime"));
+    let started = Instant::now();
+    let mut command = Command::new("wasmtime");
     command.args(["run", "-C", "cache=n"]).arg(file).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut process = Process(command.spawn().ok()?);
     BufReader::new(process.0.stdout.take()?).lines().next()?.ok().map(|_| started.elapsed())
@@ -87,9 +88,12 @@ impl Node {
     async fn measure(self, report: &mut Report, file: &Path, target: Target) -> anyhow::Result<()> {
         let pid = self.pid();
         let resident = || process_memory(pid).map(|bytes| bytes as f64 / MIB);
-        let (cpu, memory, started) = (process_cpu(pid)?, resident()?, Instant::now());
+        let cpu = process_cpu(pid)?;
+        let memory = resident()?;
+        let started = Instant::now();
         output(self.command().args(["image", "import", "example.com/guest:1"]).arg(file))?;
-        let (mut too_little, mut enough) = (0_u64, 64 << 20);
+        let mut too_little = 0_u64;
+        let mut enough = 64 << 20;
         ensure!(self.starts("first", enough).await?, "the program does not start");
         report.time("  from the import to the pod's first line", started.elapsed(), target);
         report.time("  the node's processor time until then", process_cpu(pid)?.saturating_sub(cpu), Target::None);

@@ -49,7 +49,8 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
 }
 
 async fn list(cluster: &Cluster, request: Request) -> anyhow::Result<(Duration, usize)> {
-    let (mut times, mut size) = (Vec::new(), 0);
+    let mut times = Vec::new();
+    let mut size = 0;
     for _ in 0..RUNS {
         let (time, response) = timed(send(cluster, request.clone())).await;
         size = response?.body.iter().map(bytes::Bytes::len).sum();

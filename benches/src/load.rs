@@ -71,7 +71,8 @@ pub(crate) async fn run(target: &impl Load, name: &str, clients: usize, writes: 
     }
     let started = Instant::now();
     let work = |mut connection: _| {
-        let (next, name) = (Arc::clone(&next), name.to_owned());
+        let next = Arc::clone(&next);
+        let name = name.to_owned();
         tokio::spawn(async move {
             let mut times = Vec::new();
             loop {

@@ -80,7 +80,8 @@ pub(crate) async fn backend_with(tls: Option<tokio_rustls::TlsAcceptor>) -> anyh
     let address = listener.local_addr()?;
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (_, tls) = (stream.set_nodelay(true), tls.clone());
+            let _ = stream.set_nodelay(true);
+            let tls = tls.clone();
             tokio::spawn(async move {
                 let answer = hyper::service::service_fn(|_| async {
                     Ok::<_, std::convert::Infallible>(http::Response::new(Full::new(Bytes::from_static(b"hello"))))
@@ -282,7 +283,9 @@ fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Re
                 socket.set_read_timeout(Some(Duration::from_secs(2)))?;
                 let mut packet = question("kubernetes.default.svc.cluster.local");
                 let mut sent = vec![Instant::now(); usize::from(u16::MAX) + 1];
-                let (mut times, mut next, mut buffer) = (Vec::with_capacity(QUESTIONS / CLIENTS), 0_usize, [0; 512]);
+                let mut times = Vec::with_capacity(QUESTIONS / CLIENTS);
+                let mut next = 0_usize;
+                let mut buffer = [0; 512];
                 while times.len() < QUESTIONS / CLIENTS {
                     while next < QUESTIONS / CLIENTS && next - times.len() < ON_THE_WAY {
                         let id = next as u16;
@@ -324,7 +327,8 @@ fn paced(dns: SocketAddr) -> anyhow::Result<Vec<Duration>> {
     let began = Instant::now();
     let due = move |number: usize| began + Duration::from_secs_f64(number as f64 / PACED_RATE);
     let asking = {
-        let (socket, mut packet) = (socket.try_clone()?, packet.clone());
+        let socket = socket.try_clone()?;
+        let mut packet = packet.clone();
         std::thread::spawn(move || -> anyhow::Result<()> {
             for number in 0..PACED {
                 std::thread::sleep(due(number).saturating_duration_since(Instant::now()));
@@ -334,7 +338,8 @@ fn paced(dns: SocketAddr) -> anyhow::Result<Vec<Duration>> {
             Ok(())
         })
     };
-    let (mut times, mut buffer) = (Vec::with_capacity(PACED), [0; 512]);
+    let mut times = Vec::with_capacity(PACED);
+    let mut buffer = [0; 512];
     while times.len() < PACED {
         let length = socket.recv(&mut buffer).context("a question is not answered")?;
         ensure!(length > packet.len() && buffer[3].trailing_zeros() >= 4, "another answer");

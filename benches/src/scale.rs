@@ -41,7 +41,8 @@ impl Size {
 
 /// Runs the named groups, or all that need no other binary.
 pub fn main(arguments: &[String]) -> anyhow::Result<()> {
-    let (mut size, mut groups) = (Size { nodes: 5_000, pods: 150_000 }, Vec::new());
+    let mut size = Size { nodes: 5_000, pods: 150_000 };
+    let mut groups = Vec::new();
     let mut arguments = arguments.iter().map(String::as_str);
     while let Some(argument) = arguments.next() {
         let mut number = || {

@@ -27,7 +27,8 @@ pub async fn run(client: Client) {
 }
 
 async fn reconcile(database: Arc<Database>, client: Arc<Client>) -> kube::Result<Action> {
-    let (name, namespace) = (database.name_any(), database.namespace().unwrap_or_default());
+    let name = database.name_any();
+    let namespace = database.namespace().unwrap_or_default();
     let metadata = json!({"name": name, "ownerReferences": [database.controller_owner_ref(&())]});
     let password = json!({"metadata": metadata, "stringData": {"password": database.uid()}}); // draw a real one at random
     let server = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata, "spec": {

@@ -293,7 +293,8 @@ fn curl_shows_a_refusal_that_needed_no_body() {
         curl.current_dir(cluster.directory());
         finish(curl)
     };
-    let (api, ingress) = (cluster.address(), format!("{}:{HTTPS}", cluster.ip()));
+    let api = cluster.address();
+    let ingress = format!("{}:{HTTPS}", cluster.ip());
     eventually("the Ingress listens", || {
         let ran = curl(&[], format!("https://{ingress}/web"));
         if ran.stdout.contains("no Service") { Ok(()) } else { Err(ran) }

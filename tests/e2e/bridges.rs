@@ -92,7 +92,8 @@ impl World {
         }
         let sockets: Vec<String> =
             engines.iter().map(|engine| engine.host().trim_start_matches("unix://").to_owned()).collect();
-        let (mut first, mut second) = (Cluster::elsewhere(), Cluster::elsewhere());
+        let mut first = Cluster::elsewhere();
+        let mut second = Cluster::elsewhere();
         let program = hosts.on(0, &crate::harness::program(first.directory()));
         let common = |host: usize| ["--host-network", "auto", "--docker", sockets[host].as_str()];
         let up = ["up", "--listen", "0.0.0.0:6443", "--name", "host-0"];
@@ -214,7 +215,8 @@ fn a_container_sees_the_address_of_its_client() {
 }
 
 fn each_member_of_one_process_keeps_local_traffic_on_its_node() {
-    let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
+    let hosts = Hosts::new(1);
+    let mut cluster = Cluster::elsewhere();
     let engine = Engine::new(Some(hosts.name(0)));
     let socket = Docker::at(&engine.host()).socket().to_owned();
     let program = hosts.on(0, &crate::harness::program(cluster.directory()));
@@ -250,7 +252,8 @@ fn services_and_pods_are_reached(world: &World, service: &str, far: &str) {
 }
 
 fn policies_hold_on_the_bridge(world: &World, near: &str, far: &str) {
-    let (tcp, udp) = (format!("{near}:8080"), format!("{near}:9053"));
+    let tcp = format!("{near}:8080");
+    let udp = format!("{near}:9053");
     for pod in ["friend", "stranger"] {
         world.answers(pod, "near", &tcp, &udp);
     }

@@ -106,7 +106,8 @@ fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
     let cluster = Cluster::with(&Options { arguments: &["--node-grace", "8s"], ..Options::default() });
     cluster.import("program:1", PROGRAM);
     cluster.create_deployment("shop", "program:1");
-    let (link, mut browser) = (cluster.coracle(&["dashboard"]).ok(), Browser::start(cluster.directory()));
+    let link = cluster.coracle(&["dashboard"]).ok();
+    let mut browser = Browser::start(cluster.directory());
     browser.open(link.trim());
     browser.sees("1 pod ready");
     let pod = || cluster.names("pods").join(" ");

@@ -204,7 +204,8 @@ impl<'a> Run<'a> {
     fn go(self, arguments: &Arguments, seed: u64, members: &mut Members) -> Result<(), String> {
         let (last, known) = watch::channel(None);
         let (writers, watchers) = self.begin_clients(arguments, seed, members, &known);
-        let (shared, runtime) = (&self.shared, self.runtime.handle());
+        let shared = &self.shared;
+        let runtime = self.runtime.handle();
         let rng = Rng::with_seed(seed);
         let faults = Faults { members, shared, runtime, rng, time: arguments.time };
         if let Err(why) = faults.run() {
@@ -243,7 +244,8 @@ impl<'a> Run<'a> {
     ) -> (Knowing<Written>, Knowing<u64>) {
         let mut seeds = Rng::with_seed(seed ^ 1);
         let shared = || Arc::clone(&self.shared);
-        let (mut told, mut watchers) = (Vec::new(), Vec::new());
+        let mut told = Vec::new();
+        let mut watchers = Vec::new();
         for _ in 0..arguments.clients {
             let (sender, written) = mpsc::unbounded_channel();
             told.push(sender);

@@ -83,7 +83,9 @@ fn clusters_share_an_engine_and_the_next_one_clears_up_after_one_that_was_killed
         let arguments = ["--name", &docker.node, "--docker", docker.socket()];
         Cluster::with(&Options { arguments: &arguments, memory, ..Options::default() })
     };
-    let (mut killed, living, mut kept) = (up(&docker, true), up(living_node, true), up(kept_node, false));
+    let mut killed = up(&docker, true);
+    let living = up(living_node, true);
+    let mut kept = up(kept_node, false);
     let volume = json!({"volumes": [{"name": "m", "emptyDir": {"medium": "Memory"}}]});
     let mount = json!({"volumeMounts": [{"name": "m", "mountPath": "/m"}]});
     let mut ranges = Vec::new();

@@ -66,7 +66,8 @@ fn make_folder(home: &Path, options: &[&str]) -> Command {
 
 impl Suite {
     fn new(options: &[&str]) -> Self {
-        let (home, address) = (tempfile::tempdir().unwrap(), Address::claim());
+        let home = tempfile::tempdir().unwrap();
+        let address = Address::claim();
         let assets = finish(make_folder(home.path(), options)).ok().trim_end().into();
         let ports = [(); 2].map(|()| TcpListener::bind(address.any_port()).unwrap());
         let ports = ports.map(|listener| listener.local_addr().unwrap().port());
@@ -84,7 +85,8 @@ impl Suite {
     }
 
     fn serving_certificate(&self) -> (rcgen::Certificate, KeyPair) {
-        let (key, mut params) = (new_key(), CertificateParams::new([self.address.ip.to_string()]).unwrap());
+        let key = new_key();
+        let mut params = CertificateParams::new([self.address.ip.to_string()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, "localhost");
         (params.signed_by(&key, &self.servers).unwrap(), key)
     }
@@ -132,7 +134,8 @@ impl Suite {
     }
 
     fn client(&self, group: &str) -> Http {
-        let (key, mut params) = (new_key(), CertificateParams::default());
+        let key = new_key();
+        let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "jane");
         params.distinguished_name.push(DnType::OrganizationName, group);
         let certificate = params.signed_by(&key, &self.clients).unwrap().pem();
@@ -244,7 +247,8 @@ fn a_suite_gets_an_api_server_with_its_certificates_and_no_controllers() {
 }
 
 fn a_suite_installs_a_definition_and_its_own_webhook() {
-    let (suite, runtime) = (Suite::new(&[]), tokio::runtime::Runtime::new().unwrap());
+    let suite = Suite::new(&[]);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let (_programs, admin) = suite.start(&[]);
     define_boats(&admin);
     let url = format!("https://{}/validate", suite.serve_webhook(&runtime));

@@ -68,7 +68,8 @@ fn guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp() {
     first.apply(&pod("server", "second", "Always", &[&["serve", "0.0.0.0:7000"], &["udp-serve", "0.0.0.0:7001"]]));
     first.until_ready("pod/server");
     let address = first.field("pod/server", "/status/podIP");
-    let (tcp, udp) = (format!("{address}:7000"), format!("{address}:7001"));
+    let tcp = format!("{address}:7000");
+    let udp = format!("{address}:7001");
     let tasks: [&[&str]; 4] = [
         &["insist", "talk:70", "by name"],
         &["insist", &tcp, "by address"],

@@ -44,7 +44,8 @@ fn the_program_of_the_readme_answers_after_the_commands_of_the_readme() {
     };
     let cluster = Embedded::up();
     cluster.write("hello.rs", block("rust"));
-    let (mut printed, mut page) = (String::new(), String::new());
+    let mut printed = String::new();
+    let mut page = String::new();
     for command in block("console").lines().filter_map(|line| line.strip_prefix("$ ")) {
         match command.split_whitespace().collect::<Vec<_>>().as_slice() {
             ["rustc", arguments @ ..] => {

@@ -154,7 +154,8 @@ impl Walk<'_> {
 
     fn a_copy_that_takes_too_much_memory_is_killed_and_started_again(&self) {
         let pod = self.pods().remove(1);
-        let (greedy, before) = (name(&pod), restarts(&pod));
+        let greedy = name(&pod);
+        let before = restarts(&pod);
         let answer = self.cluster().http().get(&format!("{PODS}/{greedy}:3000/proxy/memory/400"));
         assert_eq!(answer.code, 200, "this much it may have: {answer:?}");
         // By kubectl, which asks once: other clients ask again without an answer, and would kill it again.

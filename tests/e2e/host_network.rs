@@ -100,7 +100,8 @@ fn resolver(namespace: &str, server: &str) {
 
 fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     let hosts = Hosts::new(2);
-    let (mut first, mut second) = (Cluster::elsewhere(), Cluster::elsewhere());
+    let mut first = Cluster::elsewhere();
+    let mut second = Cluster::elsewhere();
     let program = hosts.on(0, &crate::harness::program(first.directory()));
     hosts.exec(0, &["nft", "add", "table", "inet", "mine"]).ok();
     let up = ["up", "--listen", "0.0.0.0:6443", "--name", "host-0", "--host-network", "auto"];

@@ -74,7 +74,8 @@ impl Machines {
 
     /// Runs the printed command on the next host, as a person would.
     fn join(&mut self, invitation: &str) {
-        let (host, mut member) = (self.members.len(), Cluster::elsewhere());
+        let host = self.members.len();
+        let mut member = Cluster::elsewhere();
         let program = self.hosts.on(host, &crate::harness::program(member.directory()));
         let name = format!("host-{host}");
         let arguments: Vec<&str> = invitation.split_whitespace().skip(1).chain(["--name", &name]).collect();

@@ -165,8 +165,10 @@ fn a_built_image_reaches_the_other_engine_and_a_backup() {
     let engines = [Engine::new(None), Engine::new(None)];
     let [one, two] = engines.each_ref().map(|engine| Docker::at(&engine.host()));
     let with = |docker: &Docker| ["--name", &docker.node, "--docker", docker.socket()].map(str::to_owned);
-    let (first, second) = (with(&one), with(&two));
-    let (first, second) = (first.each_ref().map(String::as_str), second.each_ref().map(String::as_str));
+    let first = with(&one);
+    let second = with(&two);
+    let first = first.each_ref().map(String::as_str);
+    let second = second.each_ref().map(String::as_str);
     let [a, mut b, mut c] = machines::three([&first, &second, &["--name", "plain"]]);
     until_ready(&a, 3);
     one.image("myapp", "exit 7");
@@ -224,7 +226,8 @@ fn a_worker_runs_a_built_image_and_cannot_replace_it() {
 }
 
 fn replicas_of_a_container_image_leave_the_node_without_docker() {
-    let (docker, registry) = (Docker::new(), Registry::open());
+    let docker = Docker::new();
+    let registry = Registry::open();
     let image = format!("{}/sleeps:1", registry.host);
     registry.push_container(&docker, "sleeps:1", crate::harness::IMAGE);
     let plain = Cluster::with(&Options { arguments: &["--name", "plain"], ..Options::default() });

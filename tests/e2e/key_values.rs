@@ -102,7 +102,8 @@ fn the_replicated_store_passes_the_suite() {
 
 fn a_redis_server_passes_the_suite_and_holds_more() {
     let redis = Redis::start();
-    let (cluster, plain) = (redis.cluster(with_keys), json!({SERVER: "plain"}));
+    let cluster = redis.cluster(with_keys);
+    let plain = json!({SERVER: "plain"});
     suite(&cluster, &plain);
     assert_eq!(redis.ask(&["GET", "default/default/stock/n"]), "120\n");
     assert_eq!(cluster.coracle(&["kv", "list"]).ok(), "", "the replicated store has none of these keys");

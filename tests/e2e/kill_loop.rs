@@ -36,7 +36,8 @@ fn a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod()
     let mut rng = Rng::with_seed(seed);
     let address = cluster.address();
     cluster.apply(EXAMPLE);
-    let (stop, number) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let number = AtomicU64::new(0);
     let kubeconfig = cluster.kubeconfig();
     let answered: BTreeSet<String> = std::thread::scope(|scope| {
         let writers: Vec<_> = (0..WRITERS)

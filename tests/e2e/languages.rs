@@ -44,7 +44,8 @@ fn the_built_in_module_is_a_build_of_its_source() {
     let fetched = metadata["packages"].as_array().into_iter().flatten().filter(|package| !package["source"].is_null());
     let folders = fetched.filter_map(|package| Path::new(package["manifest_path"].as_str()?).parent()?.parent());
     let mut flags: Vec<_> = folders.map(|folder| format!("--remap-path-prefix={}=crates", folder.display())).collect();
-    let (sysroot, version) = (rustc_prints(&["--print", "sysroot"]), rustc_prints(&["-vV"]));
+    let sysroot = rustc_prints(&["--print", "sysroot"]);
+    let version = rustc_prints(&["-vV"]);
     let commit = version.lines().find_map(|line| line.strip_prefix("commit-hash: ")).expect("rustc names its commit");
     flags.push(format!("--remap-path-prefix={sysroot}/lib/rustlib/src/rust=/rustc/{commit}"));
     cargo(&["build", "--release", "--target", "wasm32-wasip2"], &flags);
@@ -81,7 +82,8 @@ fn launch(cluster: &User, page: &str, source: &str) {
 }
 
 fn check_served(cluster: &User, name: &str, language: &str) {
-    let (path, greeting) = (format!("{PODS}/{name}:8080/proxy/"), format!("Hello from {language}\n"));
+    let path = format!("{PODS}/{name}:8080/proxy/");
+    let greeting = format!("Hello from {language}\n");
     eventually("the pod answers", || {
         let answer = cluster.http().get(&path);
         if answer.text == greeting { Ok(()) } else { Err(answer) }

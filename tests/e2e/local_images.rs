@@ -39,7 +39,8 @@ impl Drop for Image<'_> {
 
 fn an_image_that_was_built_on_the_node_runs_by_its_name_alone() {
     let docker = Docker::new();
-    let (cluster, image) = (up(&docker), Image::built(&docker));
+    let cluster = up(&docker);
+    let image = Image::built(&docker);
     let never = json!({"restartPolicy": "Never"});
     let of = |image: &str| json!({"image": image, "command": null});
     create(&cluster, &pod("built", "", &never, &of(&image.name)));
@@ -57,7 +58,8 @@ fn an_image_that_was_built_on_the_node_runs_by_its_name_alone() {
 
 fn what_docker_saved_is_an_image_once_it_is_imported() {
     let docker = Docker::new();
-    let (cluster, saved) = (up(&docker), Image::built(&docker));
+    let cluster = up(&docker);
+    let saved = Image::built(&docker);
     let file = cluster.path("saved.tar").to_string_lossy().into_owned();
     docker.run(&["save", "-o", &file, &saved.name]).ok();
     docker.run(&["image", "rm", "-f", &saved.name]).ok();

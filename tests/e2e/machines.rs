@@ -153,7 +153,8 @@ fn a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on() {
         let row = row(&members[one], stopped as u64 + 1);
         if row[2] == "follower" { Ok(()) } else { Err(row) }
     });
-    let (id, asked) = ((stopped + 1).to_string(), one);
+    let id = (stopped + 1).to_string();
+    let asked = one;
     members[asked].coracle(&["members", "stop", &id]).ok();
     assert!(members[stopped].ended().success(), "a member of another machine is stopped in good order");
     assert_eq!(row(&members[asked], stopped as u64 + 1)[2], "down");
@@ -164,10 +165,12 @@ fn a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on() {
 
 fn three_machines_killed_at_once_lose_no_answered_write_and_make_up_none() {
     let mut members = three();
-    let (stop, number) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let number = AtomicU64::new(0);
     let answered: BTreeSet<String> = std::thread::scope(|scope| {
         let kubeconfigs = members.each_ref().map(|member| member.kubeconfig());
-        let (stop, number) = (&stop, &number);
+        let stop = &stop;
+        let number = &number;
         let writers: Vec<_> = kubeconfigs
             .into_iter()
             .map(|kubeconfig| scope.spawn(move || write(&Http::new(&kubeconfig, Token::Admin), number, stop)))

@@ -29,7 +29,8 @@ fn the_curl_lines_of_the_readme_apply_and_delete_a_file() {
     let (commands, printed): (Vec<&str>, Vec<&str>) = lines.partition(|line| line.starts_with(['$', ' ']));
     let script = commands.iter().map(|line| line.trim_start_matches("$ ")).collect::<Vec<_>>().join("\n");
     let shell = |script: &str| {
-        let (mut bash, coracle) = (Command::new("bash"), program(cluster.directory()));
+        let mut bash = Command::new("bash");
+        let coracle = program(cluster.directory());
         bash.args(["-ec", &format!("coracle() {{ \"$0\" \"$@\"; }}\n{script}")]).arg(coracle.get_program());
         bash.envs(coracle.get_envs().filter_map(|(name, value)| Some((name, value?))));
         bash.env("KUBECONFIG", cluster.kubeconfig()).env("no_proxy", "*").current_dir(cluster.directory());
@@ -82,8 +83,8 @@ fn assert_same(ours: &[Value], theirs: &[Value]) {
 }
 
 fn the_reader_gives_what_kubectl_gives() {
-    let (comments, aliases) =
-        (format!("v:\n{}- b", "# - a\n".repeat(40)), format!("v:\n- &a x\n{}", "- *a\n".repeat(150)));
+    let comments = format!("v:\n{}- b", "# - a\n".repeat(40));
+    let aliases = format!("v:\n- &a x\n{}", "- *a\n".repeat(150));
     let samples = [
         &comments,
         &aliases,
@@ -164,7 +165,8 @@ fn kubectl_reads_what_the_writer_writes() {
 /// `CORACLE_MANIFESTS` names another folder, such as one with the output of `helm template`.
 fn real_manifests_are_read_and_written_as_by_kubectl() {
     let own = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/web");
-    let (user, folder) = (User::new(), std::env::var("CORACLE_MANIFESTS").unwrap_or_else(|_| own.into()));
+    let user = User::new();
+    let folder = std::env::var("CORACLE_MANIFESTS").unwrap_or_else(|_| own.into());
     for file in std::fs::read_dir(folder).expect("the folder can be listed") {
         let text = std::fs::read_to_string(file.expect("it is there").path()).expect("the file is text");
         let ours = yaml::parse_documents(text.as_bytes()).expect("the reader takes it");

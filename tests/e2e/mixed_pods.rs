@@ -150,7 +150,8 @@ fn no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work() {
     let docker = Docker::new();
     let arguments = ["--name", &docker.node, "--docker", "/var/run/docker.sock"];
     let cluster = Cluster::with(&Options { arguments: &arguments, ..Options::default() });
-    let (data, home) = (cluster.data_dir(), cluster.path(""));
+    let data = cluster.data_dir();
+    let home = cluster.path("");
     let text = |path: &std::path::Path| path.to_str().expect("it is text").trim_end_matches('/').to_owned();
     std::fs::write(home.join("note"), "harmless").expect("a file is written");
     cluster.import("test/files:v1", &Guest::new().cat("note").exit(0).wat());
@@ -178,7 +179,8 @@ fn no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work() {
     ];
     for (runtime, image) in [("guest", "test/files:v1"), ("container", crate::harness::IMAGE)] {
         for (name, volume) in &refused {
-            let (name, container) = (format!("{runtime}-{name}"), json!({"image": image, "volumeMounts": mounts}));
+            let name = format!("{runtime}-{name}");
+            let container = json!({"image": image, "volumeMounts": mounts});
             create(&cluster, &crate::containers::pod(&name, "true", &json!({"volumes": [volume]}), &container));
             event(&cluster, &name, "the node hides its data");
         }

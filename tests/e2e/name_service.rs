@@ -37,8 +37,10 @@ impl Resolver {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket");
         socket.set_read_timeout(Some(Duration::from_millis(50))).expect("a timeout can be set");
         let address = socket.local_addr().expect("it has an address");
-        let (asked, stopped) = (Arc::<Mutex<BTreeMap<_, _>>>::default(), Arc::new(AtomicBool::new(false)));
-        let (counts, ends) = (Arc::clone(&asked), Arc::clone(&stopped));
+        let asked = Arc::<Mutex<BTreeMap<_, _>>>::default();
+        let stopped = Arc::new(AtomicBool::new(false));
+        let counts = Arc::clone(&asked);
+        let ends = Arc::clone(&stopped);
         let thread = std::thread::spawn(move || {
             let mut buffer = [0; 2048];
             while !ends.load(Ordering::Acquire) {
@@ -79,7 +81,8 @@ impl Drop for Resolver {
 
 /// The name that a packet asks for, in lower case.
 fn name_in(packet: &[u8]) -> String {
-    let (mut at, mut labels) = (12, Vec::new());
+    let mut at = 12;
+    let mut labels = Vec::new();
     while let Some(&length) = packet.get(at).filter(|length| **length > 0) {
         let end = (at + 1 + usize::from(length)).min(packet.len());
         labels.push(String::from_utf8_lossy(&packet[at + 1..end]).to_lowercase());

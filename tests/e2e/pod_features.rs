@@ -57,7 +57,8 @@ fn a_resize_reaches_the_cgroups_of_the_containers_and_of_their_pod() {
 }
 
 fn a_container_and_a_guest_read_an_image_volume_and_cannot_write_it() {
-    let (docker, registry) = (Docker::new(), Registry::open());
+    let docker = Docker::new();
+    let registry = Registry::open();
     registry.push_container(&docker, "files:1", IMAGE);
     let cluster = up(&docker);
     let image = json!({"reference": format!("{}/files:1", registry.host), "pullPolicy": "Always"});
@@ -68,7 +69,8 @@ fn a_container_and_a_guest_read_an_image_volume_and_cannot_write_it() {
 
     // The write ends the guest with 45, and a failed read with 44.
     registry.push("reader:1", &Guest::new().cat("bin/busybox").write("bin/new", "x").wat()).ok();
-    (mounts["image"], mounts["command"]) = (format!("{}/reader:1", registry.host).into(), Value::Null);
+    mounts["image"] = format!("{}/reader:1", registry.host).into();
+    mounts["command"] = Value::Null;
     create(&cluster, &pod("guest", "", &spec, &mounts));
 
     logs(&cluster, "container", |text| text.contains("Read-only file system"));
@@ -77,7 +79,8 @@ fn a_container_and_a_guest_read_an_image_volume_and_cannot_write_it() {
 
 fn pods_share_a_host_port_by_address_and_protocol() {
     let docker = Docker::new();
-    let (cluster, other) = (up(&docker), Embedded::without_nodes());
+    let cluster = up(&docker);
+    let other = Embedded::without_nodes();
     let pods = [("a", cluster.ip(), "TCP"), ("b", other.ip(), "TCP"), ("c", other.ip(), "UDP")];
     for (name, address, protocol) in pods {
         let ports =

@@ -30,7 +30,8 @@ fn pod(name: &str, image: &str, resources: &Value) -> String {
 
 /// A workload whose name is that of its image.
 fn workload(kind: &str, name: &str) -> String {
-    let (labels, spec) = (json!({"app": name}), json!({"containers": [{"name": "c", "image": name}]}));
+    let labels = json!({"app": name});
+    let spec = json!({"containers": [{"name": "c", "image": name}]});
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": spec}});
     json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}).to_string()
 }

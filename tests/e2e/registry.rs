@@ -28,9 +28,11 @@ fn deployment(image: &str) -> String {
 }
 
 fn a_private_version_rolls_out_once_its_secret_is_there() {
-    let (open, private) = (Registry::open(), Registry::private());
+    let open = Registry::open();
+    let private = Registry::private();
     let cluster = Embedded::up();
-    let (old, new) = (format!("{}/express:v2.1.0", open.host), format!("{}/express:v2.1.1", private.host));
+    let old = format!("{}/express:v2.1.0", open.host);
+    let new = format!("{}/express:v2.1.1", private.host);
     let pushed = open.push("express:v2.1.0", &version("v2.1.0")).ok();
     assert!(pushed.contains("pushed (sha256:"), "{pushed}");
     let pushed = private.push("express:v2.1.1", &version("v2.1.1")).ok();

@@ -300,7 +300,8 @@ spec:
 }
 
 fn policies_close_what_they_do_not_open(cluster: &Embedded) {
-    let (address, asker) = (format!("{}:{BALANCED}", cluster.ip()), format!("{}:{ASKING}", cluster.ip()));
+    let address = format!("{}:{BALANCED}", cluster.ip());
+    let asker = format!("{}:{ASKING}", cluster.ip());
     let fetched = || http_get(&asker, "/fetch?backend");
     let page = eventually("a pod reaches another by its Service", fetched);
     assert!(page.contains("Hello from express-api v1"), "{page}");
@@ -326,7 +327,8 @@ fn the_service_of_the_api_server_has_the_same_endpoint_in_both_kinds() {
     let cluster = Embedded::up();
     let old = cluster.get("/api/v1/namespaces/default/endpoints/kubernetes");
     let slice = cluster.get("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes");
-    let (address, port) = (&slice["endpoints"][0]["addresses"][0], &slice["ports"][0]["port"]);
+    let address = &slice["endpoints"][0]["addresses"][0];
+    let port = &slice["ports"][0]["port"];
     assert!(address.is_string() && port.is_number(), "{slice}");
     assert_eq!((&old["subsets"][0]["addresses"][0]["ip"], &old["subsets"][0]["ports"][0]["port"]), (address, port));
 }

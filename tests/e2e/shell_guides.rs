@@ -25,7 +25,8 @@ struct Machines {
 
 impl Machines {
     fn run(&self, host: usize, line: &str) -> Ran {
-        let (home, mut shell) = (self.homes[host].directory(), Command::new("unshare"));
+        let home = self.homes[host].directory();
+        let mut shell = Command::new("unshare");
         shell.args(["--uts", "bash", "-c", SHELL]).arg(program(home).get_program()).args([NAMES[host], line]);
         shell.current_dir(home).env("HOME", home).env("no_proxy", "*").env("DOCKER_HOST", "unix:///absent");
         for name in ["KUBECONFIG", "XDG_CONFIG_HOME", "XDG_DATA_HOME"] {

@@ -40,7 +40,9 @@ fn rust_rule(name: &str) -> Vec<u8> {
 }
 
 fn python_rule() -> Vec<u8> {
-    let (user, wit, rule) = (User::new(), source("shop.wit"), source("rules/scarce.py"));
+    let user = User::new();
+    let wit = source("shop.wit");
+    let rule = source("rules/scarce.py");
     let file = user.path("scarce.wasm");
     python_component("scarce", &format!("{wit}{rule}"), &file, || {
         user.write("shop.wit", &wit);
@@ -78,7 +80,8 @@ impl Shop {
 
     /// The code and the body of an answer, as in `200 text`.
     fn ask(&self, request: &str, body: &[u8]) -> String {
-        let (mut stream, mut answer) = (TcpStream::connect(&self.1).expect("the shop listens"), String::new());
+        let mut stream = TcpStream::connect(&self.1).expect("the shop listens");
+        let mut answer = String::new();
         let head =
             format!("{request} HTTP/1.1\r\nHost: shop\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
         stream.write_all(&[head.as_bytes(), body].concat()).expect("the shop reads");
@@ -94,16 +97,20 @@ impl Drop for Shop {
 }
 
 fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
-    let (bulk, endless, scarce) = (rust_rule("bulk"), rust_rule("endless"), python_rule());
+    let bulk = rust_rule("bulk");
+    let endless = rust_rule("endless");
+    let scarce = python_rule();
     let shop = Shop::open();
     assert_eq!(shop.install("price", &bulk), format!("rules/price:{:x}", Sha256::digest(&bulk)));
     assert_eq!(shop.install("broken", &endless), format!("rules/broken:{:x}", Sha256::digest(&endless)));
     assert_eq!(shop.ask("GET /quote/price/B2/4", b""), "409 not in stock");
-    let (of_rust, of_python) = ("200 5400 cents: bulk discount", "200 7200 cents: last pieces");
+    let of_rust = "200 5400 cents: bulk discount";
+    let of_python = "200 7200 cents: last pieces";
     let is_over = AtomicBool::new(false);
     let (update, loads) = std::thread::scope(|threads| {
         let load = |(path, most): (&'static str, usize)| {
-            let (shop, is_over) = (&shop, &is_over);
+            let shop = &shop;
+            let is_over = &is_over;
             threads.spawn(move || {
                 let mut answers = vec![shop.ask(path, b"")];
                 for _ in (0..most).take_while(|_| !is_over.load(Ordering::SeqCst)) {

@@ -37,7 +37,8 @@ fn component() -> Vec<u8> {
 }
 
 fn a_guest_of_spins_sdk_has_keys_and_variables_under_each_name_on_both_backends() {
-    let (redis, component) = (Redis::start(), component());
+    let redis = Redis::start();
+    let component = component();
     let cluster = redis.cluster(|builder| {
         coracle_spin::interfaces().into_iter().fold(builder.image("app", component), coracle::ClusterBuilder::interface)
     });
@@ -183,7 +184,9 @@ fn each_component_of_a_manifest_has_its_own_routes_files_variables_stores_and_ho
 }
 
 fn a_pushed_application_runs_as_spins_operator_deploys_it() {
-    let (registry, program, page) = (Registry::open(), test_guest("component"), b"from a layer");
+    let registry = Registry::open();
+    let program = test_guest("component");
+    let page = b"from a layer";
     let files = json!([{"path": "a/layer", "digest": digest(page)}, {"path": "small", "digest": digest(b"tiny"), "inline": "dGlueQ"}]);
     let component =
         |id| json!({"id": id, "source": {"digest": digest(&program)}, "files": files, "config": {"key": "{{ key }}"}});

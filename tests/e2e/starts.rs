@@ -51,7 +51,8 @@ fn node_address(hosts: &Hosts, cluster: &Cluster) -> String {
 }
 
 fn a_cluster_that_began_on_loopback_names_its_new_address() {
-    let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
+    let hosts = Hosts::new(1);
+    let mut cluster = Cluster::elsewhere();
     up_on(&hosts, &mut cluster, &[]);
     assert!(!cluster.output().contains("coracle join"), "{}", cluster.output());
     let created = hosts.run_on(0, &cluster, &["token", "create"]);
@@ -64,7 +65,9 @@ fn a_cluster_that_began_on_loopback_names_its_new_address() {
 }
 
 fn only_the_first_start_makes_a_join_token() {
-    let (hosts, mut first, mut second) = (Hosts::new(2), Cluster::elsewhere(), Cluster::elsewhere());
+    let hosts = Hosts::new(2);
+    let mut first = Cluster::elsewhere();
+    let mut second = Cluster::elsewhere();
     let restart = |cluster: &mut Cluster| {
         cluster.signal("INT");
         up_on(&hosts, cluster, &[]);
@@ -117,7 +120,8 @@ fn a_node_port_of_another_program_is_not_shown_as_the_address_of_a_service() {
     let mut cluster = Cluster::elsewhere();
     let other = TcpListener::bind((cluster.ip(), 30080)).expect("the address is this test's");
     cluster.write("service.yaml", SERVICE);
-    let (listen, manifest) = (format!("{}:0", cluster.ip()), cluster.path("service.yaml"));
+    let listen = format!("{}:0", cluster.ip());
+    let manifest = cluster.path("service.yaml");
     cluster.start(&["--listen", &listen, "-f", &manifest.to_string_lossy()]);
     assert!(cluster.output().contains("node port 30080 is not open here"), "{}", cluster.output());
     drop(other);
@@ -182,7 +186,8 @@ fn stop_command(cluster: &Cluster) -> String {
 
 /// Starts `up` under its own `$KUBECONFIG`; an empty one means `~/.kube/config`. The shell drops the harness's `--kubeconfig` and `--data-dir`.
 fn up_in_a_shell(kubeconfig: &str, options: &str) -> Cluster {
-    let (mut cluster, mut shell) = (Cluster::elsewhere(), Command::new("sh"));
+    let mut cluster = Cluster::elsewhere();
+    let mut shell = Command::new("sh");
     let script = format!("exec \"$0\" up --unattended --nodes 0 --listen {}:0 {options}", cluster.ip());
     shell.args(["-c", &format!("{script} --docker off --host-network off")]);
     shell.arg(program(cluster.directory()).get_program()).current_dir(cluster.directory());
@@ -216,15 +221,17 @@ fn a_data_directory_whose_path_is_not_utf_8_is_refused_before_it_is_made() {
 fn a_backup_is_not_restored_to_a_path_that_up_would_refuse() {
     let cluster = Cluster::with(&Options { arguments: &["--nodes", "0"], ..Options::default() });
     cluster.coracle(&["snapshot", "save", "backup"]).ok();
-    let (directory, mut restore) =
-        (cluster.directory().join(OsStr::from_bytes(b"caf\xe9")), program(cluster.directory()));
+    let directory = cluster.directory().join(OsStr::from_bytes(b"caf\xe9"));
+    let mut restore = program(cluster.directory());
     restore.args(["snapshot", "restore", "backup", "--data-dir"]).arg(&directory).current_dir(cluster.directory());
     let output = restore.output().expect("the program starts");
     assert!(String::from_utf8_lossy(&output.stderr).contains("is not UTF-8") && !directory.exists(), "{output:?}");
 }
 
 fn down_does_not_stop_the_machine_of_a_copied_kubeconfig() {
-    let (hosts, mut server, laptop) = (Hosts::new(2), Cluster::elsewhere().in_memory(), Cluster::elsewhere());
+    let hosts = Hosts::new(2);
+    let mut server = Cluster::elsewhere().in_memory();
+    let laptop = Cluster::elsewhere();
     up_on(&hosts, &mut server, &["--nodes", "0", "--listen", "10.77.0.1:6443"]);
     std::fs::copy(server.kubeconfig(), laptop.kubeconfig()).expect("the file is copied");
     assert_eq!(hosts.run_on(1, &laptop, &["down"]).ok(), "No cluster was running.\n");
@@ -234,7 +241,8 @@ fn down_does_not_stop_the_machine_of_a_copied_kubeconfig() {
 }
 
 fn down_deletes_no_data_of_another_running_cluster() {
-    let (kept, mut named) = (Cluster::up(), Cluster::with(&Options { memory: true, ..Options::default() }));
+    let kept = Cluster::up();
+    let mut named = Cluster::with(&Options { memory: true, ..Options::default() });
     use_by_default(&named, &kept);
     let down = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).ok();
     assert_eq!(down, "Coracle has stopped on this machine.\n");
@@ -243,7 +251,8 @@ fn down_deletes_no_data_of_another_running_cluster() {
 }
 
 fn down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one() {
-    let (mut kept, mut named) = (Cluster::up(), Cluster::up());
+    let mut kept = Cluster::up();
+    let mut named = Cluster::up();
     use_by_default(&named, &kept);
     named.signal("INT");
     let refused = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).fails();
@@ -255,7 +264,8 @@ fn down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped
 }
 
 fn down_deletes_no_data_of_another_stopped_cluster() {
-    let (mut kept, mut named) = (Cluster::up(), Cluster::with(&Options { memory: true, ..Options::default() }));
+    let mut kept = Cluster::up();
+    let mut named = Cluster::with(&Options { memory: true, ..Options::default() });
     use_by_default(&named, &kept);
     kept.signal("INT");
     let down = named.coracle(&["down", "--kubeconfig", "kubeconfig", "--delete-data", "--yes"]).ok();
@@ -280,14 +290,16 @@ fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {
 }
 
 fn a_member_outlives_a_failed_invitation() {
-    let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
+    let hosts = Hosts::new(1);
+    let mut cluster = Cluster::elsewhere();
     std::fs::create_dir_all(cluster.data_dir().join("invitation.token")).expect("a folder takes the file's place");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
     assert!(cluster.output().contains("No join token was created"), "{}", cluster.output());
 }
 
 fn a_service_prints_no_token() {
-    let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
+    let hosts = Hosts::new(1);
+    let mut cluster = Cluster::elsewhere();
     let program = hosts.on(0, &program(cluster.directory()));
     cluster.begin(program, &["up", "--unattended", "--listen", "0.0.0.0:6443"]);
     let output = eventually("the member is up", || {

@@ -236,7 +236,8 @@ fn postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore() {
     cluster.kubectl(&format!("uncordon {}", docker.node));
     add_row(&cluster);
 
-    let (mut restored, backup) = (Cluster::elsewhere(), cluster.path("a.backup"));
+    let mut restored = Cluster::elsewhere();
+    let backup = cluster.path("a.backup");
     cluster.coracle(&["snapshot", "save", backup.to_str().unwrap()]).ok();
     cluster.signal("INT");
     cluster

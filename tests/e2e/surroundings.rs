@@ -56,8 +56,10 @@ fn a_cluster_from_a_wrong_year_works_and_renews_its_tokens_when_the_clock_jumps(
 }
 
 fn the_clusters_dns_follows_the_machines_name_server() {
-    let (hosts, mut cluster) = (Hosts::new(1), Cluster::elsewhere());
-    let (inner, mut outer) = (program(cluster.directory()), Command::new("sh"));
+    let hosts = Hosts::new(1);
+    let mut cluster = Cluster::elsewhere();
+    let inner = program(cluster.directory());
+    let mut outer = Command::new("sh");
     // `ip netns exec` gives the program mounts of its own.
     outer.args(["-c", r#"mount --bind resolv.conf /etc/resolv.conf && exec "$@""#, "sh"]).arg(inner.get_program());
     outer.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?)))).current_dir(cluster.directory());

@@ -86,10 +86,12 @@ pub(crate) fn refusal_of_join(member: &Cluster, token: &str) -> String {
 fn a_removal_revokes_the_members_token_and_join_tokens_and_no_others() {
     let [desk, laptop, mut lost] = three();
     create_secret(&desk);
-    let (of_desk, of_lost) = (token(&desk), token(&lost));
+    let of_desk = token(&desk);
+    let of_lost = token(&lost);
     lost.kill();
     read_secret(&desk, &lost.kubeconfig(), &[]).ok();
-    let (stolen, mut own) = (Watch::open(&laptop, &lost.kubeconfig()), Watch::open(&laptop, &desk.kubeconfig()));
+    let stolen = Watch::open(&laptop, &lost.kubeconfig());
+    let mut own = Watch::open(&laptop, &desk.kubeconfig());
 
     let removed = desk.coracle(&["members", "remove", "third"]);
     for advice in ["coracle keys replace\n", "Change their values afterwards:\n  default/password\n"] {
@@ -115,8 +117,10 @@ fn a_revoked_user_loses_open_connections_and_can_be_added_again() {
         cluster.coracle(&["user", "add", name, "--group", "system:masters", "--output", file]).ok();
         cluster.path(file)
     };
-    let (jane, joe) = (add(&cluster, "jane", "jane"), add(&cluster, "joe", "joe"));
-    let (watch, connected) = (Watch::open(&cluster, &jane), Http::new(&jane, Token::Admin));
+    let jane = add(&cluster, "jane", "jane");
+    let joe = add(&cluster, "joe", "joe");
+    let watch = Watch::open(&cluster, &jane);
+    let connected = Http::new(&jane, Token::Admin);
     assert_eq!(connected.get(SECRET).code, 200);
     cluster.coracle(&["user", "revoke", "jane"]).ok();
     watch.until_ended();
@@ -154,7 +158,8 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
     create_secret(&desk);
     desk.kubectl("create clusterrolebinding operators --clusterrole=cluster-admin --serviceaccount=default:default");
     // The disk has every join token in its state, and may have a copy of another machine's kubeconfig.
-    let (join_token, copied) = (token(&desk), thief.path("copied"));
+    let join_token = token(&desk);
+    let copied = thief.path("copied");
     fs::copy(desk.kubeconfig(), &copied).expect("it is copied");
     thief.get(SECRET);
     thief.kill();
@@ -164,7 +169,8 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
     thief.coracle(&["recover", "--force-new-cluster", "--yes", "--data-dir", "data"]).ok();
     thief.start(&["--nodes", "0"]);
     thief.coracle(&["user", "add", "root", "--group", "system:masters", "--output", "forged"]).ok();
-    let (forged, signed) = (thief.path("forged"), thief.kubectl("create token default"));
+    let forged = thief.path("forged");
+    let signed = thief.kubectl("create token default");
     let bearers: [(&Path, &[&str]); 2] = [(&copied, &[]), (&copied, &["--token", signed.trim()])];
     for (kubeconfig, more) in bearers.into_iter().chain([(forged.as_path(), &[][..])]) {
         read_secret(&laptop, kubeconfig, more).ok();
@@ -211,7 +217,8 @@ fn nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys() {
         read_secret(member, &forged, &[]).fails();
     }
     // The first part of a token is public, so the thief can give an old secret the new authority's hash.
-    let (new, (_, secret)) = (token(&desk), join_token.split_once("::").expect("a token has two parts"));
+    let new = token(&desk);
+    let (_, secret) = join_token.split_once("::").expect("a token has two parts");
     let (hash, _) = new.split_once("::").expect("a token has two parts");
     for secret in [secret, "abcdef.0123456789abcdef"] {
         assert!(refusal_of_join(&laptop, &format!("{hash}::{secret}")).contains("it is unknown"));
@@ -239,7 +246,8 @@ fn pods_members_and_backups_carry_on_with_new_keys() {
         eventually("the pod runs", || token_of(&desk, name));
     }
     // A program reads its authority once, and its token again and again.
-    let (first, remote) = (desk.path("first"), Cluster::elsewhere());
+    let first = desk.path("first");
+    let remote = Cluster::elsewhere();
     fs::copy(desk.kubeconfig(), &first).expect("it is copied");
     remote.write("kubeconfig", &desk.coracle(&["kubeconfig", "--print"]).ok());
     let keys = desk.kubectl("get --raw /openid/v1/jwks");

@@ -75,7 +75,8 @@ fn machines_of_two_versions_are_one_cluster_until_all_are_upgraded() {
 
 fn three_of(earlier: &OsStr) -> [Cluster; 3] {
     let start = |name: &str, arguments: &[&str]| {
-        let (mut member, mut program) = (Cluster::elsewhere(), Command::new(earlier));
+        let mut member = Cluster::elsewhere();
+        let mut program = Command::new(earlier);
         program.env("HOME", member.directory());
         member
             .run_program(program, &[arguments, &["--name", name, "--listen", &format!("{}:0", member.ip())]].concat());
@@ -90,7 +91,8 @@ fn three_of(earlier: &OsStr) -> [Cluster; 3] {
 
 fn the_data_directory_and_the_backup_of_each_release_start() {
     for (release, restores) in RELEASES.iter().flat_map(|release| [(release, false), (release, true)]) {
-        let (mut cluster, mut tar) = (Cluster::elsewhere(), Command::new("tar"));
+        let mut cluster = Cluster::elsewhere();
+        let mut tar = Command::new("tar");
         let archive = format!("{}/releases/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         tar.args(["-xzf", &archive, ".config", if restores { "backup" } else { "data" }])
             .current_dir(cluster.directory());

@@ -65,7 +65,8 @@ fn create_pod(member: &Cluster, name: &str, spec: &Value) {
 
 /// The output of a pod that runs to its end on a node.
 fn run(member: &Cluster, node: &str, image: &str, words: &str) -> String {
-    let (name, arguments) = (format!("once-{}", unique()), words.split_whitespace().collect::<Vec<_>>());
+    let name = format!("once-{}", unique());
+    let arguments = words.split_whitespace().collect::<Vec<_>>();
     let containers = json!([{"name": "c", "image": image, "args": arguments}]);
     create_pod(member, &name, &json!({"nodeName": node, "restartPolicy": "Never", "containers": containers}));
     member.wait("the pod ends", &format!("{PODS}/{name}"), |pod| pod["status"]["phase"] == "Succeeded");
@@ -97,7 +98,8 @@ fn valid_token(member: &Cluster) -> String {
 
 fn a_pod_on_a_worker_has_its_objects_the_api_services_policies_and_keys() {
     let desk = desk();
-    let (shed, _barn) = (worker(&desk, "shed"), worker(&desk, "barn"));
+    let shed = worker(&desk, "shed");
+    let _barn = worker(&desk, "barn");
     start_operator(&desk);
     for name in ["caller", "keys"] {
         fs::write(desk.path("guest.wasm"), test_guest(name)).expect("it is written");
@@ -167,7 +169,8 @@ fn a_worker_carries_on_through_lost_members_new_keys_and_its_own_restart() {
         assert_eq!(run(&members[(lost + 1) % 3], "shed", "greeter:1", ""), "hello");
         members[lost].start(&[]);
     }
-    let (desk, old) = (&members[0], valid_token(&members[0]));
+    let desk = &members[0];
+    let old = valid_token(&members[0]);
     assert!(!desk.coracle(&["keys", "replace"]).ok().contains("shed"));
     assert_ne!(valid_token(desk), old);
     assert_eq!(desk.field("pod/operator", "/status/containerStatuses/0/restartCount"), "0");
@@ -180,7 +183,8 @@ fn a_worker_carries_on_through_lost_members_new_keys_and_its_own_restart() {
 /// All that a thief reads on a stopped machine, with the key that lies there.
 fn contents(machine: &Cluster) -> String {
     let directory = coracle_disk::DataDirectory::open(&machine.data_dir(), None).expect("it opens");
-    let (mut paths, mut text) = (vec![machine.directory().to_owned()], String::new());
+    let mut paths = vec![machine.directory().to_owned()];
+    let mut text = String::new();
     while let Some(path) = paths.pop() {
         paths.extend(fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path()));
         let name = path.strip_prefix(machine.data_dir()).ok().and_then(|name| name.to_str());
@@ -199,7 +203,8 @@ fn the_disk_of_a_worker_has_only_the_secrets_of_its_pods_and_opens_nothing_after
     let of_pod = valid_token(&desk);
     thief.signal("INT");
     desk.signal("INT");
-    let (stolen, full) = (contents(&thief), contents(&desk));
+    let stolen = contents(&thief);
+    let full = contents(&desk);
     assert!(stolen.contains("bWluZS1odXNo"), "the thief reads the Secret of the pod");
     let token = |machine: &Cluster| fs::read_to_string(machine.data_dir().join("admin.token")).expect("it is there");
     let keys: Vec<&str> = full.split("BEGIN PRIVATE KEY").skip(1).filter_map(|rest| rest.lines().nth(2)).collect();

@@ -51,7 +51,8 @@ fn expand<'a>(mut prefix: ItemPath, tokens: &'a [&'a str], paths: &mut Vec<ItemP
 
 /// Every path that a module names, as if it were relative to the module.
 fn paths_in(module: &ItemPath, source: &str) -> Vec<ItemPath> {
-    let (tokens, mut paths) = (tokens(source), Vec::new());
+    let tokens = tokens(source);
+    let mut paths = Vec::new();
     let mut rest = tokens.as_slice();
     while let [_, after @ ..] = rest {
         let is_path = after.first() == Some(&"::") && rest[0].starts_with(char::is_alphabetic);
@@ -75,7 +76,8 @@ fn largest_cycle(sources: &BTreeMap<ItemPath, String>) -> Vec<String> {
     // The root lists or starts the whole crate, so its imports close no cycle.
     imports.entry(holder(&ItemPath::new())).or_default().clear();
     let reach = |start| {
-        let (mut seen, mut open) = (BTreeSet::from([start]), vec![start]);
+        let mut seen = BTreeSet::from([start]);
+        let mut open = vec![start];
         while let Some(module) = open.pop() {
             open.extend(imports[module].iter().filter(|next| seen.insert(**next)));
         }

@@ -51,7 +51,8 @@ fn evaluate(source: &str, expression: &str) -> Option<u64> {
 
 #[test]
 fn the_documented_limits_equal_their_constants() {
-    let (mut compared, mut wrong) = (0, Vec::new());
+    let mut compared = 0;
+    let mut wrong = Vec::new();
     for row in (read("docs/reference/limits.md") + &read("docs/design/bounds.md")).lines() {
         let cells: Vec<&str> = row.split(" | ").collect();
         let [_, bound, place, _] = cells[..] else { continue };

@@ -80,7 +80,8 @@ impl Metadata {
             .iter()
             .find(|(_, package)| package.member && package.name == member)
             .unwrap_or_else(|| panic!("no member {member}"));
-        let (mut seen, mut todo) = (BTreeSet::from([start]), vec![start]);
+        let mut seen = BTreeSet::from([start]);
+        let mut todo = vec![start];
         while let Some(id) = todo.pop() {
             todo.extend(self.normal[id].iter().filter(|next| seen.insert(next)));
         }

@@ -13,7 +13,8 @@ fn literals(source: &str) -> Vec<String> {
         lines.next().is_some_and(|line| line.contains("test"))
             && lines.next().is_some_and(|line| line.starts_with("mod ") && line.ends_with('{'))
     });
-    let (mut rest, mut found) = (&source[..tests.unwrap_or(source.len())], Vec::new());
+    let mut rest = &source[..tests.unwrap_or(source.len())];
+    let mut found = Vec::new();
     while let Some(first) = rest.chars().next() {
         let (text, after) = if rest.starts_with("//") {
             ("", rest.split_once('\n').unwrap_or_default().1)

@@ -93,8 +93,8 @@ fn a_quota_counts_an_object_from_its_creation_to_its_deletion() {
         (&claim("x", ""), "local.storageclass.storage.k8s.io/requests.storage", "0", "1Gi"),
     ] {
         let mut c = cluster(&format!("quota/q spec.hard={}", json!({name: with})));
-        let (object, used) =
-            (line.split(' ').next().unwrap(), |c: &TestCluster| field(c, "quota/q", "/status/used")[name].take());
+        let object = line.split(' ').next().unwrap();
+        let used = |c: &TestCluster| field(c, "quota/q", "/status/used")[name].take();
         assert_eq!(used(&c), before, "{name}");
         c.apply(line);
         assert_eq!(used(&c), with, "admission charges {name}");

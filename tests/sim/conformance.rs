@@ -20,7 +20,8 @@ fn patch(c: &mut TestCluster, path: &str, body: Value) {
 }
 
 fn spec(mut spec: Value, mut container: Value) -> Value {
-    (container["name"], container["image"]) = ("c".into(), "v1".into());
+    container["name"] = "c".into();
+    container["image"] = "v1".into();
     spec["containers"] = json!([container]);
     spec
 }

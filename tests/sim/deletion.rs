@@ -94,7 +94,8 @@ fn an_idle_cluster_writes_nothing() {
     c.apply("service/web");
     // The Events of the start expire after an hour.
     c.advance(mins(70));
-    let (revision, steps) = (c.view().revision(), c.steps());
+    let revision = c.view().revision();
+    let steps = c.steps();
     c.advance(crate::hours(2));
     assert_eq!(c.view().revision(), revision);
     assert!(c.steps() - steps < 7200, "{} events in two idle hours", c.steps() - steps);

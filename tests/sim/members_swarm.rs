@@ -18,7 +18,8 @@ fn seeds() -> Vec<u64> {
 
 /// Runs seeds on every core; each run is on one thread.
 fn run(seeds: &[u64]) -> Totals {
-    let (next, totals) = (AtomicU64::new(0), Mutex::new(Totals::default()));
+    let next = AtomicU64::new(0);
+    let totals = Mutex::new(Totals::default());
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| {
         for _ in 0..threads.min(seeds.len()) {

@@ -31,7 +31,8 @@ fn a_deployment_rolls_and_keeps_its_bounds_at_every_step() {
         c.run_until_converged();
         c.apply("deployment/web image=v2");
         c.run_until(|c| {
-            let (active, ready) = (active_pods(c), ready_pods(c));
+            let active = active_pods(c);
+            let ready = ready_pods(c);
             assert!(active <= 5, "{active} pods, and 4 + 1 are allowed");
             assert!(ready >= 3, "{ready} Ready pods, and 4 - 1 are promised");
             let status = &c.get("deployment/web").expect("it is there")["status"];

@@ -140,7 +140,8 @@ fn a_claim_with_a_volume_name_binds_without_a_consumer() {
 
 #[test]
 fn the_smallest_volume_that_suits_is_bound_protected_and_retained() {
-    let (mut c, class) = (cluster(), "spec.storageClassName=manual");
+    let mut c = cluster();
+    let class = "spec.storageClassName=manual";
     apply(
         &mut c,
         &[volume("a", "9Gi", class), volume("b", "2Gi", class), volume("c", "1Mi", class), claim("x", class)].concat(),

@@ -61,7 +61,8 @@ fn kills_at_random_moments_lose_no_acknowledged_write_and_leave_no_pod_twice() {
             }
         }
         c.run_until_converged();
-        let (mut acknowledged, mut unknown) = (0, 0);
+        let mut acknowledged = 0;
+        let mut unknown = 0;
         for (number, ticket) in tickets {
             match c.history().outcome(ticket) {
                 Outcome::Acknowledged(_) => {
@@ -105,10 +106,12 @@ fn nodes_that_die_or_are_cut_off_leave_no_container_behind_and_no_pod_missing() 
              deployment/bad replicas=1 image=flaky",
         );
         c.advance(secs(rng.below(30)));
-        let (mut dead, mut cut) = (Vec::new(), Vec::new());
+        let mut dead = Vec::new();
+        let mut cut = Vec::new();
         for _ in 0..12 {
             let node = format!("node-{}", 1 + rng.below(3));
-            let (is_dead, is_cut) = (dead.contains(&node), cut.contains(&node));
+            let is_dead = dead.contains(&node);
+            let is_cut = cut.contains(&node);
             match rng.below(5) {
                 0 if !is_dead => {
                     c.kill_node(&node);

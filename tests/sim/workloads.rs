@@ -148,7 +148,8 @@ fn a_replication_controller_adopts_and_releases_by_its_labels_and_orphans_by_def
 fn a_deleted_replication_controller_takes_the_pods_that_have_no_second_owner() {
     for propagation in [Propagation::Foreground, Propagation::Background] {
         let mut c = cluster(1, "rc/web replicas=3 \n rc/keeper replicas=0");
-        let (kept, uid) = (format!("pod/{}", first_pod(&c)), at(&c, "rc/keeper", "/metadata/uid"));
+        let kept = format!("pod/{}", first_pod(&c));
+        let uid = at(&c, "rc/keeper", "/metadata/uid");
         let keeper = json!([{"apiVersion": "v1", "kind": "ReplicationController", "name": "keeper", "uid": uid}]);
         c.apply(&format!("{kept} metadata.ownerReferences={keeper}"));
         c.delete("rc/web", propagation);

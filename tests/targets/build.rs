@@ -11,7 +11,8 @@ fn main() {
     let printed = Command::new(rustc).args(["--print", "sysroot"]).output().expect("rustc runs").stdout;
     let libraries = PathBuf::from(String::from_utf8_lossy(&printed).trim_end()).join("lib/rustlib");
     let has = |target: &str| libraries.join(target).join("lib").read_dir().is_ok_and(|mut all| all.next().is_some());
-    let (has_all, add) = (|| TARGETS.into_iter().all(has), format!("rustup target add {}", TARGETS.join(" ")));
+    let has_all = || TARGETS.into_iter().all(has);
+    let add = format!("rustup target add {}", TARGETS.join(" "));
     // rustup sets the variable, and then changes the toolchain of this build. A distribution's Rust has none.
     if !has_all() && env::var_os("RUSTUP_TOOLCHAIN").is_some() {
         let added = Command::new("rustup").args(["target", "add"]).args(TARGETS).output();

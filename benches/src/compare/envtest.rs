@@ -56,7 +56,9 @@ async fn start(assets: &Path, pause: Duration) -> anyhow::Result<Duration> {
     let certificate = rcgen::CertificateParams::new(["127.0.0.1".into()])?.self_signed(&key)?.pem();
     std::fs::write(folder.path().join("apiserver.crt"), &certificate)?;
     std::fs::write(folder.path().join("apiserver.key"), key.serialize_pem())?;
-    let (store, peers, address) = (free_address()?, free_address()?, free_address()?);
+    let store = free_address()?;
+    let peers = free_address()?;
+    let address = free_address()?;
     let run = |name: &str, flags: &str| {
         let command = || Command::new(assets.join(name));
         command().arg("--help").output().with_context(|| format!("{} has no {name}", assets.display()))?;
@@ -98,7 +100,8 @@ async fn until_healthy(process: &mut Process, pause: Duration, is_ready: impl As
 }
 
 async fn is_healthy(etcd: SocketAddr) -> std::io::Result<bool> {
-    let (mut stream, mut head) = (TcpStream::connect(etcd).await?, [0; 12]);
+    let mut stream = TcpStream::connect(etcd).await?;
+    let mut head = [0; 12];
     stream.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
     tokio::time::timeout(PATIENCE, stream.read_exact(&mut head)).await??;
     Ok(&head == b"HTTP/1.1 200")

@@ -34,7 +34,8 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> anyhow::Result<()> 
         .with_no_client_auth();
     let mut tls = tls.with_single_cert(vec![cert.der().clone()], key)?;
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let (secure, plain) = (backend_with(Some(Arc::new(tls).into())).await?, backend_with(None).await?);
+    let secure = backend_with(Some(Arc::new(tls).into())).await?;
+    let plain = backend_with(None).await?;
 
     side_by_side(report, ROWS, async |program, side, both| {
         let dir = tempfile::tempdir()?;

@@ -60,8 +60,10 @@ impl Relay {
                 let Ok(engine) = UnixStream::connect(to).await else { continue };
                 // The Engine answers a connection's requests one after the other, and a client waits for each answer.
                 let waits = Arc::new(Mutex::new(false));
-                let ((from_client, to_client), (from_engine, to_engine)) = (client.into_split(), engine.into_split());
-                let (account, asks) = (Arc::clone(&noted), Arc::clone(&waits));
+                let (from_client, to_client) = client.into_split();
+                let (from_engine, to_engine) = engine.into_split();
+                let account = Arc::clone(&noted);
+                let asks = Arc::clone(&waits);
                 tokio::spawn(pass(from_client, to_engine, move || {
                     if !std::mem::replace(&mut *lock(&asks), true) {
                         lock(&account).asked();

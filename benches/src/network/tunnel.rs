@@ -279,7 +279,8 @@ async fn read_all(from: SocketAddr) -> anyhow::Result<Duration> {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
-        let (began, mut read) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut read = 0;
         while let Ok(length @ 1..) = stream.read(&mut buffer).await {
             read += length as u64;
         }

@@ -34,7 +34,8 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
     progress(&format!("{pods} pods wait"));
     tokio::time::sleep(RESTED).await;
 
-    let (before, began) = (cpu()?, Instant::now());
+    let before = cpu()?;
+    let began = Instant::now();
     send(cluster, Request::new(Method::Delete, format!("{PODS}/pod-{pods:05}"), UserInfo::default())).await?;
     while send(cluster, get(&format!("{PODS}/{last}"))).await?.value()["spec"]["nodeName"].is_null() {
         ensure!(began.elapsed() < PATIENCE, "the last pod is not bound");

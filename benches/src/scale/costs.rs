@@ -67,10 +67,13 @@ pub(super) async fn wasm(report: &mut Report, pods: usize) -> anyhow::Result<()>
 pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> anyhow::Result<()> {
     ensure!(pods >= 2 * STEPS, "the growth needs at least {} pods", 2 * STEPS);
     let step = (pods / (2 * STEPS)).min(1000);
-    let (directory, extras) = (tempfile::tempdir()?, Extras { fake_nodes: Some(nodes), ..Extras::default() });
+    let directory = tempfile::tempdir()?;
+    let extras = Extras { fake_nodes: Some(nodes), ..Extras::default() };
     let start = || Member::start(directory.path(), free_address()?, None, &extras);
-    let (young, old) = (start()?, start()?);
-    let (mut few, mut many) = (Fleet::new(young.api()), Fleet::new(old.api()));
+    let young = start()?;
+    let old = start()?;
+    let mut few = Fleet::new(young.api());
+    let mut many = Fleet::new(old.api());
     let before = pods - STEPS * step;
     many.grow(before).await?;
     tokio::time::sleep(MEMORY_RELEASE).await;

@@ -66,7 +66,9 @@ impl Fleet {
     /// Waits until the Deployment reports all pods as Ready.
     pub(super) async fn until_ready(&self) -> anyhow::Result<()> {
         let began = Instant::now();
-        let (mut told, mut advanced, mut most) = (began, began, 0);
+        let mut told = began;
+        let mut advanced = began;
+        let mut most = 0;
         let mut connection = self.api.connect().await?;
         loop {
             match ready(&mut connection).await {
@@ -108,7 +110,8 @@ pub(super) fn cpu() -> anyhow::Result<Duration> {
 
 /// The share of one core that this process uses from now on, for a time.
 pub(super) async fn load(time: Duration) -> anyhow::Result<f64> {
-    let (before, began) = (cpu()?, Instant::now());
+    let before = cpu()?;
+    let began = Instant::now();
     tokio::time::sleep(time).await;
     Ok(cpu()?.saturating_sub(before).as_secs_f64() / began.elapsed().as_secs_f64())
 }

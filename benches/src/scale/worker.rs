@@ -36,12 +36,14 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
         anyhow::Ok(process)
     };
     // The leader also runs the fake nodes, so a follower is the fair comparison.
-    let (voter, worker) = (join("voter", &[]).await?, join("worker", &["--worker"]).await?);
+    let voter = join("voter", &[]).await?;
+    let worker = join("worker", &["--worker"]).await?;
     output(leader.command().args(["members", "promote", "voter"]))?;
     Fleet::new(leader.api.clone()).grow(pods).await?;
     tokio::time::sleep(REST).await;
     let megabytes = |pid| process_memory(pid).map(|bytes| bytes as f64 / 1e6);
-    let (of_voter, of_worker) = (megabytes(voter.0.id())?.min(megabytes(leader.pid())?), megabytes(worker.0.id())?);
+    let of_voter = megabytes(voter.0.id())?.min(megabytes(leader.pid())?);
+    let of_worker = megabytes(worker.0.id())?;
     report.figure(&format!("resident memory of the smaller voter at {pods} fake pods"), of_voter, "MB", Target::None);
     report.figure("resident memory of a worker", of_worker, "MB", Target::None);
     report.figure("the worker's share of the voter's", 100.0 * of_worker / of_voter, "%", Target::AtMost(25.0));

@@ -86,7 +86,8 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     tokio::time::sleep(MEMORY_RELEASE).await;
     let each = member.resident()?.saturating_sub(before) as f64 / PODS as f64 / 1024.0;
     report.figure("  resident memory for each, everything counted", each, "KiB", Target::AtMost(150.0));
-    let (cpu, began) = (member.cpu()?, Instant::now());
+    let cpu = member.cpu()?;
+    let began = Instant::now();
     tokio::time::sleep(IDLE).await;
     let share = member.cpu()?.saturating_sub(cpu).as_secs_f64() / began.elapsed().as_secs_f64();
     report.figure("  the process's share of a core while they are idle", share * 100.0, "%", Target::AtMost(5.0));

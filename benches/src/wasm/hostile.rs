@@ -95,7 +95,8 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     }
     let extras = Extras { node_ports: true, wasm: Some(WasmNode { pods: 110, images }), ..Extras::default() };
     let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
-    let (api, door) = (member.api(), at(NODE_PORTS.start));
+    let api = member.api();
+    let door = at(NODE_PORTS.start);
     serve(&api, "hello", &image("hello"), NODE_PORTS.start).await?;
     until_answered(door).await?;
     let idle = client(door).await?;
@@ -178,7 +179,8 @@ fn go_first() -> anyhow::Result<()> {
 /// Makes the pod, and makes it again with a delay after each end.
 async fn again_and_again(api: Api, pod: Value, again: Duration) -> anyhow::Result<()> {
     let name = pod["metadata"]["name"].as_str().context("it has a name")?;
-    let (mut client, mut pods) = (api.connect().await?, api.watch(PODS, Some(name)).await?);
+    let mut client = api.connect().await?;
+    let mut pods = api.watch(PODS, Some(name)).await?;
     loop {
         let made: Value = serde_json::from_slice(&client.bytes("POST", PODS, &pod).await?)?;
         let is_over = |seen: &Value| {

@@ -56,7 +56,9 @@ impl Drop for Nginx {
 
 /// Counts the requests for each processor second of the servers: the member, and nginx where it takes part.
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
-    let (directory, ingress, node_port) = (tempfile::tempdir()?, free_address()?, NODE_PORTS.start);
+    let directory = tempfile::tempdir()?;
+    let ingress = free_address()?;
+    let node_port = NODE_PORTS.start;
     let wasm = Some(WasmNode { pods: 110, images: vec![(IMAGE.to_owned(), guests.hello3.clone())] });
     let extras = Extras { node_ports: true, ingress: Some(ingress), wasm, ..Extras::default() };
     let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;

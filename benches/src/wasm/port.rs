@@ -99,7 +99,8 @@ struct Pod {
 /// A runtime with one image, and pods in it. Its state is in `directory`.
 async fn pods(directory: &std::path::Path, text: &str, count: usize) -> anyhow::Result<Vec<Pod>> {
     const IMAGE: &str = "example.com/guest:1";
-    let (mut senders, mut pods) = (BTreeMap::new(), Vec::new());
+    let mut senders = BTreeMap::new();
+    let mut pods = Vec::new();
     for number in 0..count {
         let uid = Uid::from(&*format!("7d1f5f2e-0000-4000-8000-{number:012}"));
         let (sender, heard) = unbounded_channel();

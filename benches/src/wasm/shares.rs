@@ -27,7 +27,8 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let images = vec![("example.com/hello:1".into(), guests.hello3.clone()), ("example.com/spin:1".into(), spin)];
     let extras = Extras { node_ports: true, wasm: Some(WasmNode { pods: 110, images }), ..Extras::default() };
     let member = Member::start(&directory.path().join("one"), free_address()?, None, &extras)?;
-    let (api, door) = (member.api(), at(NODE_PORTS.start));
+    let api = member.api();
+    let door = at(NODE_PORTS.start);
     serve(&api, "hello", "example.com/hello:1", NODE_PORTS.start).await?;
     until_answered(door).await?;
     let pod = json!({
@@ -45,7 +46,8 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         let cores: Quantity = pod["containers"][0]["usage"]["cpu"].as_str()?.parse().ok()?;
         Some(cores.millis() as f64)
     };
-    let (spin, hello) = (of("spin"), of("hello"));
+    let spin = of("spin");
+    let hello = of("hello");
     let (spin, hello) = spin.zip(hello).with_context(|| format!("no figures of both pods: {used}"))?;
     report.figure("a guest that loops beside a service that is never idle: cores", spin / 1e3, "", Target::None);
     report.figure("  for each that the service has", spin / hello, "", Target::AtLeast(0.5));

@@ -128,7 +128,8 @@ type AnyError = Box<dyn std::error::Error>;
 
 fn main() -> Result<(), AnyError> {
     let top = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (facts, out) = (top.join("facts"), top.join("src"));
+    let facts = top.join("facts");
+    let out = top.join("src");
     let schema = read_table(&facts.join("schema.tsv"))?;
     let proto_only = read_table(&facts.join("proto_only.tsv"))?;
     let mut resources = read_table(&facts.join("resources.tsv"))?;
@@ -289,7 +290,8 @@ fn nested_line(member: &Row, fields: &[&Row], schema: &[Row], proto_only: &[Row]
         return Some(format!("\t=\t{}\t{}", member["proto_number"], short(&message)));
     }
     let known: BTreeSet<&str> = fields.iter().map(|row| row["field"].as_str()).collect();
-    let (in_schema, in_proto) = (schema.iter(), proto_only.iter());
+    let in_schema = schema.iter();
+    let in_proto = proto_only.iter();
     let members: BTreeMap<u32, &str> = in_schema
         .map(|row| (row, "field"))
         .chain(in_proto.map(|row| (row, "proto_field")))
@@ -308,7 +310,8 @@ fn registry_table(resources: &[Row]) -> Result<String, AnyError> {
         "# Made by the example generate-schema of this crate; its format is described in table.rs. Do not edit.\n",
     );
     for row in resources {
-        let (group, plural) = (row["group"].as_str(), row["plural"].as_str());
+        let group = row["group"].as_str();
+        let plural = row["plural"].as_str();
         // Events are kept once, as core/v1; events.k8s.io is another view of them.
         let stored_group = if plural == "events" { "" } else { group };
         let put_creates = if CREATE_ON_UPDATE.contains(&plural) { "1" } else { "" };
@@ -337,7 +340,8 @@ fn constants(resources: &[Row]) -> Result<String, AnyError> {
     let mut lines = BTreeMap::new();
     for row in resources {
         let [group, version, plural, kind] = ["group", "version", "plural", "kind"].map(|column| &row[column]);
-        let (mut many, mut one) = (constant_name(plural, kind), constant_name(kind, kind));
+        let mut many = constant_name(plural, kind);
+        let mut one = constant_name(kind, kind);
         if many == one {
             one.push_str("_KIND");
         }

@@ -349,7 +349,8 @@ impl Apply<'_> {
 
 /// What others own of what would change.
 fn conflicts(managed: &Managed, changes: &Changes, excused: &FieldSet) -> Vec<Conflict> {
-    let (mut conflicts, mut bytes) = (Vec::new(), 0);
+    let mut conflicts = Vec::new();
+    let mut bytes = 0;
     for (identity, entry) in &managed.entries {
         entry.fields.intersection(&changes.of(entry).changed).difference(excused).visit(&mut Vec::new(), &mut |path| {
             if bytes < LISTED_BYTES_MAX {

@@ -39,7 +39,9 @@ pub fn document(
     server_version: &str,
     descriptions: Descriptions<'_>,
 ) -> Vec<u8> {
-    let (mut paths, mut schemas, mut kinds) = (Map::new(), Map::new(), Kinds::default());
+    let mut paths = Map::new();
+    let mut schemas = Map::new();
+    let mut kinds = Kinds::default();
     for resource in registry.resources_of(&group_version.group).filter(|one| one.gvk.group_version == *group_version) {
         paths::add(registry, resource, &mut paths, &mut kinds);
         if let Some(definition) = registry.definition(&resource.group_resource) {
@@ -48,7 +50,8 @@ pub fn document(
     }
     schemas.append(&mut schemas::reachable(registry.schema(), &kinds, descriptions));
     let mut document = json!({"openapi": "3.0.0", "info": {"title": "Kubernetes", "version": server_version}});
-    (document["paths"], document["components"]["schemas"]) = (paths.into(), schemas.into());
+    document["paths"] = paths.into();
+    document["components"]["schemas"] = schemas.into();
     serde_json::to_vec(&document).expect("a JSON value is written to memory")
 }
 

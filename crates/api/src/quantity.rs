@@ -143,7 +143,8 @@ impl Quantity {
     }
 
     fn largest_power_of_thousand(self) -> (i128, usize) {
-        let (mut number, mut index) = (self.nanos, 0);
+        let mut number = self.nanos;
+        let mut index = 0;
         while number % 1000 == 0 && index < 9 {
             number /= 1000;
             index += 1;

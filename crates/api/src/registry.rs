@@ -142,7 +142,8 @@ impl Registry {
     /// Adds or replaces the CustomResourceDefinition of a name, or removes it with `None`.
     pub fn define(&mut self, name: &str, object: Option<&Arc<Object>>) {
         let place = definition::group_and_plural(name);
-        let (found, definition) = (self.position(place), object.and_then(|object| self.read(object)));
+        let found = self.position(place);
+        let definition = object.and_then(|object| self.read(object));
         let definitions = Arc::make_mut(&mut self.definitions);
         definitions.splice(found.map_or_else(|at| at..at, |at| at..at + 1), definition);
     }

@@ -143,7 +143,8 @@ impl LabelSelector {
 impl std::fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for (index, requirement) in self.requirements.iter().enumerate() {
-            let (key, values) = (&requirement.key, requirement.values.join(","));
+            let key = &requirement.key;
+            let values = requirement.values.join(",");
             if index > 0 {
                 f.write_str(",")?;
             }

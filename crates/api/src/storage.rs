@@ -175,14 +175,16 @@ impl<'a> PersistentVolume<'a> {
 
     /// Whether `spec.claimRef` means this claim, and not an earlier one of the same name.
     pub fn is_reserved_for(self, claim: PersistentVolumeClaim<'_>) -> bool {
-        let (reference, metadata) = (self.spec().claim_ref(), claim.metadata());
+        let reference = self.spec().claim_ref();
+        let metadata = claim.metadata();
         (reference.namespace(), reference.name()) == (metadata.namespace(), metadata.name())
             && ["", metadata.uid()].contains(&reference.uid())
     }
 
     /// Why the volume cannot serve a claim, in Kubernetes' words. The claim's selector is left to [`offers`].
     pub fn mismatch(self, claim: PersistentVolumeClaim<'_>) -> Option<&'static str> {
-        let (wanted, offered) = (claim.spec(), self.spec());
+        let wanted = claim.spec();
+        let offered = self.spec();
         let differ = |one: Option<&str>, other: Option<&str>| one.unwrap_or_default() != other.unwrap_or_default();
         let attributes_differ = differ(wanted.volume_attributes_class_name(), offered.volume_attributes_class_name());
         let lacks_mode = wanted.access_modes().any(|mode| offered.access_modes().all(|own| own != mode));

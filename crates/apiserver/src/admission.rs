@@ -94,7 +94,8 @@ pub(crate) fn may_see(context: &Context<'_>, operation: Operation) -> bool {
 }
 
 fn may_match(context: &Context<'_>, index: &Derived<Index, 3>, sources: Sources, operation: Operation) -> bool {
-    let ([_, bindings, webhooks], view) = (sources, context.view);
+    let [_, bindings, webhooks] = sources;
+    let view = context.view;
     (is_configured(context, bindings) || is_configured(context, webhooks))
         && !is_exempt(context)
         && index.of(view, sources, || Index::of(view, sources)).may_match(context.target(), operation)
@@ -144,7 +145,8 @@ fn run_mutators(context: &mut Context<'_>, attributes: &mut Attributes) -> Resul
     loop {
         // Kubernetes' own plugins come first: injectors look for the volume of the ServiceAccount token.
         if attributes.operation == Operation::Create && context.path.subresource.is_empty() {
-            let (strategy, before) = (context.strategy, attributes.object.clone());
+            let strategy = context.strategy;
+            let before = attributes.object.clone();
             strategy.admit(&mut context.for_strategy(), &mut attributes.object)?;
             if attributes.object != before {
                 strategy.default(&mut attributes.object);

@@ -224,7 +224,8 @@ const WARNINGS_BYTES_MAX: usize = 6 << 10;
 
 /// Adds the warnings that fit. One more warning counts the others.
 pub(crate) fn add_warnings(response: &mut Response, texts: impl Iterator<Item = String>) {
-    let (mut room, mut left_out) = (WARNINGS_BYTES_MAX, 0_usize);
+    let mut room = WARNINGS_BYTES_MAX;
+    let mut left_out = 0_usize;
     for (index, text) in texts.enumerate() {
         if index < WARNINGS_MAX && room > 0 {
             response.headers.push(("warning", warning(&text[..text.floor_char_boundary(room)])));

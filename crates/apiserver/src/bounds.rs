@@ -55,7 +55,8 @@ const SELECTOR_BYTES_MAX: usize = 32 << 10;
 pub(crate) fn admit(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Result<(), Status> {
     let mut causes = Causes::new();
     let mut check = |place: &[&str], bounds: Bounds| {
-        let (new, old) = (at(object, place), old.map(|old| at(old, place)));
+        let new = at(object, place);
+        let old = old.map(|old| at(old, place));
         if new.is_null() {
             return;
         }

@@ -124,7 +124,8 @@ impl<'a> Context<'a> {
     ///
     /// A RoleBinding does not count: it can grant every verb in its namespace, and on the Namespace itself.
     pub(crate) fn may_cluster_wide(&self, verbs: &[&str], subresource: &str) -> bool {
-        let (of, name) = (&self.resource.group_resource, self.path.name.as_str());
+        let of = &self.resource.group_resource;
+        let name = self.path.name.as_str();
         let asked =
             ResourceAttributes { group: &of.group, resource: &of.resource, subresource, name, ..Default::default() };
         let access = self.options.access(self.view);

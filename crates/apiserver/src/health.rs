@@ -65,7 +65,8 @@ fn health(request: &Request, endpoint: &str, check: &str) -> Result<Response, St
 fn version(options: &ServerOptions) -> Value {
     let numbers = options.git_version.trim_start_matches('v');
     let mut parts = numbers.split('.');
-    let (major, minor) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let major = parts.next().unwrap_or_default();
+    let minor = parts.next().unwrap_or_default();
     let before = minor.parse::<u32>().unwrap_or(1).saturating_sub(1).to_string();
     json!({
         "major": major,

@@ -358,7 +358,9 @@ impl RequestMachine {
     fn finished(&mut self, mut response: Response) -> Response {
         let failed = !response.is_success();
         if response.status == 500 {
-            let (method, path, user) = (self.request.method, &self.request.path, &self.request.user.name);
+            let method = self.request.method;
+            let path = &self.request.path;
+            let user = &self.request.user.name;
             let body = response.bytes();
             tracing::warn!(?method, path, user, answer = %String::from_utf8_lossy(&body), "a request failed");
         } else {

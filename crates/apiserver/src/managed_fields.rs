@@ -99,7 +99,8 @@ impl<'a, 'b> Converter<'a, 'b> {
     }
 
     fn autoscalers(&self, objects: &[&Value], api_version: &str) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
-        let (registry, asked) = (self.context.registry, self.context.resource);
+        let registry = self.context.registry;
+        let asked = self.context.resource;
         let resource_of = |api_version: &str| {
             let (group, version) = api_version.split_once('/')?;
             registry

@@ -46,7 +46,8 @@ pub fn check_request(options: &ServerOptions, view: &View, request: &Request) ->
 pub(crate) fn run(run: &mut Run<'_>) -> Result<(Step, Option<Routed>), Status> {
     match path::parse(&run.request.path) {
         Target::Path => {
-            let (verb, path) = (run.request.method.as_verb(), run.request.path.as_str());
+            let verb = run.request.method.as_verb();
+            let path = run.request.path.as_str();
             let access = run.options.access(run.view);
             access.check(&run.request.user, &Attributes::Path { verb, path })?;
             if let Some(tunnel) = aggregator::pass_on(run.view, run.request)? {

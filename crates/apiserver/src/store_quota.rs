@@ -114,7 +114,8 @@ fn cause(view: &View) -> Option<String> {
 pub fn check(options: &ServerOptions, view: &View, namespace: &str, priority: Priority) -> Result<(), String> {
     let is_full =
         |used: usize, quota: u64| used as u64 >= quota.saturating_add(quota / RESERVE_PARTS * priority as u64);
-    let (used, quota) = (view.size(None), of(options, view));
+    let used = view.size(None);
+    let quota = of(options, view);
     if is_full(used, quota) {
         let cause = cause(view).unwrap_or_default();
         return Err(format!(
@@ -124,7 +125,8 @@ pub fn check(options: &ServerOptions, view: &View, namespace: &str, priority: Pr
     }
     let shares = 1 + view.count(&NODES, None) / NODES_PER_SHARE;
     let share = per_namespace(options, quota);
-    let (used, quota) = (view.size(Some(namespace)), share.saturating_mul(shares as u64));
+    let used = view.size(Some(namespace));
+    let quota = share.saturating_mul(shares as u64);
     if !namespace.is_empty() && is_full(used, quota) {
         let follows_store = share < options.max_namespace_bytes as u64;
         let cause = cause(view).filter(|_| follows_store).unwrap_or_default();

@@ -128,13 +128,13 @@ impl Watcher {
             }
         }
         if node_lease::are_among(&watcher.resource.group_resource, watcher.namespace.as_deref()) {
-            let (heartbeats, sent) =
-                (context.heartbeats.clone(), watcher.node_leases(context.heartbeats, context.view));
+            let heartbeats = context.heartbeats.clone();
+            let sent = watcher.node_leases(context.heartbeats, context.view);
             if let Some(initial) = &mut watcher.initial {
                 initial.extend(sent.values().cloned());
             }
-            let (resumes, due) =
-                (watcher.initial.is_none().then_some(watcher.position), context.now.mono + LEASES_EVERY);
+            let resumes = watcher.initial.is_none().then_some(watcher.position);
+            let due = context.now.mono + LEASES_EVERY;
             watcher.leases = Some(NodeLeases { heartbeats, sent, unsent: Vec::new(), due, resumes });
         }
         watcher

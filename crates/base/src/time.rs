@@ -167,7 +167,9 @@ impl Now {
 /// Kubernetes' `HumanDuration`: `90s`, `5m30s`, `3h`, `2d4h`, `3y`, as the AGE column shows it.
 pub fn human_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86400;
     let two = |big: u64, big_unit: char, small: u64, small_unit: char| {
         if small == 0 { format!("{big}{big_unit}") } else { format!("{big}{big_unit}{small}{small_unit}") }
     };

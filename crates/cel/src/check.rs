@@ -107,7 +107,8 @@ pub(crate) fn compile(env: &Env, source: &str) -> Result<Program, CompileError> 
     if let Some(message) = checker.bad_constant {
         return Err(CompileError::Instantiation(message));
     }
-    let (inputs, used) = (env.inputs.clone(), checker.used.into());
+    let inputs = env.inputs.clone();
+    let used = checker.used.into();
     Ok(Program { root: checked.node, result, inputs, used, cost_max: checked.estimate.cost, height: expr.height })
 }
 

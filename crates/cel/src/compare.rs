@@ -121,7 +121,8 @@ fn positions<'a>(m: &Meter<'a>, list: List<'a>, keys: &'a [String]) -> Outcome<'
 /// `a + b`. In a `set` or `map` list an item of `b` replaces the item of `a` with the same identity.
 pub(crate) fn concatenate<'a>(m: &Meter<'a>, a: List<'a>, b: List<'a>) -> Outcome<'a> {
     let Some(keys) = keys_of(a) else { return m.list(&m.gather(&mut a.iter(m).chain(b.iter(m)))?) };
-    let (mut items, mut positions) = (m.gather(&mut a.iter(m))?, positions(m, a, keys)?);
+    let mut items = m.gather(&mut a.iter(m))?;
+    let mut positions = positions(m, a, keys)?;
     for item in b.iter(m) {
         let position = *positions.entry(identity(m, item?, keys)?).or_insert(items.len());
         match items.get_mut(position) {

@@ -180,7 +180,8 @@ impl<'a> Activation<'a> {
     }
 
     fn select(&self, select: &'a Select, operand: Val<'a>) -> Outcome<'a> {
-        let (m, field) = (&self.meter, &*select.field);
+        let m = &self.meter;
+        let field = &*select.field;
         m.work(field.len() / BYTES_PER_STEP)?;
         let found = match operand {
             Val::Map(map) | Val::Optional(Some(&Val::Map(map))) => map.field(m, field, select.hint)?,

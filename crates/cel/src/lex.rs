@@ -92,7 +92,8 @@ fn number(bytes: &[u8]) -> (Class, usize) {
 /// A string or bytes after `prefix` letters.
 fn quoted(text: &str, prefix: usize) -> Result<(Class, usize), usize> {
     let (letters, rest) = text.split_at(prefix);
-    let (is_raw, is_bytes) = (letters.contains(['r', 'R']), letters.contains(['b', 'B']));
+    let is_raw = letters.contains(['r', 'R']);
+    let is_bytes = letters.contains(['b', 'B']);
     let quote = &rest.as_bytes()[..if rest.starts_with("'''") || rest.starts_with("\"\"\"") { 3 } else { 1 }];
     let bytes = text.as_bytes();
     let mut at = prefix + quote.len();

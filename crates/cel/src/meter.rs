@@ -43,7 +43,8 @@ impl<'a> Meter<'a> {
 
     /// Runs one program on accounts of its own, and returns its cost too.
     pub(crate) fn measure<T>(&self, run: impl FnOnce() -> T) -> (T, u64) {
-        let (cost, steps) = (self.cost.take(), self.steps.take());
+        let cost = self.cost.take();
+        let steps = self.steps.take();
         let result = run();
         let spent = self.cost.replace(cost).max(self.steps.replace(steps) / STEPS_PER_COST);
         // A call that exceeds the limit does not run, so the budget does not pay its whole price.

@@ -282,7 +282,8 @@ impl<'s> Parser<'s> {
         let Token { text: open, at, .. } = *self.peek(0);
         let close = if open == "[" { "]" } else { "}" };
         self.next += 1;
-        let (mut operands, mut optional) = (Vec::new(), Vec::new());
+        let mut operands = Vec::new();
+        let mut optional = Vec::new();
         let mut has_more = !self.take(",");
         while has_more && self.peek(0).text != close {
             optional.push(self.take("?"));

@@ -38,7 +38,8 @@ impl Pattern {
         }
         let mut parser = regex_syntax::ParserBuilder::new().nest_limit(DEPTH_MAX).build();
         let tree = parser.parse(&translate(source).map_err(error)?).map_err(|cause| error(reason(&cause)))?;
-        let (weight, positions) = (measure(&tree, true).max(weight_of_text(source)), measure(&tree, false));
+        let weight = measure(&tree, true).max(weight_of_text(source));
+        let positions = measure(&tree, false);
         if weight > WEIGHT_MAX {
             return Err(error("expression too large"));
         }

@@ -102,7 +102,8 @@ fn a_mistake_is_reported_in_the_words_of_kubernetes() {
 
 #[test]
 fn a_schema_gives_names_formats_and_the_equality_of_lists() {
-    let (text, int) = (json!({"type": "string"}), json!({"type": "integer"}));
+    let text = json!({"type": "string"});
+    let int = json!({"type": "integer"});
     let keyed = json!({
         "type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"],
         "items": {"type": "object", "properties": {"k": int, "v": int}},
@@ -132,7 +133,8 @@ fn the_estimate_follows_the_bounds_and_the_budget_pays_the_actual_cost() {
     assert!(compile(json!({"type": "array", "items": {"type": "string"}})).cost_max() > 100 * BUDGET);
     let bounded = compile(json!({"type": "array", "maxItems": 10, "items": {"type": "string", "maxLength": 5}}));
     assert_eq!((bounded.cost_max(), bounded.uses("self"), bounded.uses("oldSelf")), (62, true, false));
-    let (value, mut budget) = (json!(["a", "ba"]), 20);
+    let value = json!(["a", "ba"]);
+    let mut budget = 20;
     assert_eq!((bounded.eval(&[Input::Json(&value)], &mut budget), budget), (Ok(json!(true)), 8));
     assert_eq!(bounded.eval(&[Input::Json(&value)], &mut budget), Err(Error::OutOfBudget));
 }

@@ -33,7 +33,8 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
     let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
     command.args(arguments).arg("--unattended").stdin(input).stdout(stream()?).stderr(stream()?);
     let mut child = process::spawn_detached(&mut command).context("cannot start the background process")?;
-    let (mut line, mut failure) = (String::new(), None);
+    let mut line = String::new();
+    let mut failure = None;
     let mut stop = std::pin::pin!(interrupted());
     loop {
         // The end is noted first, so that no last line is missed.

@@ -70,7 +70,8 @@ mod tests {
     fn every_served_kind_of_kubernetes_has_a_schema() {
         let schemas = schemas();
         for resource in coracle::api::Registry::builtin().resources() {
-            let (group, version) = (&resource.gvk.group_version.group, &resource.gvk.group_version.version);
+            let group = &resource.gvk.group_version.group;
+            let version = &resource.gvk.group_version.version;
             let end = format!("{}.{version}.{}", group.split('.').next().unwrap(), resource.gvk.kind);
             assert!(group.starts_with("metrics") || schemas.keys().any(|name| name.ends_with(&end)), "{end}");
         }

@@ -270,7 +270,8 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
 pub(crate) fn update(path: &Path, context: &str, entry: &Entry) -> Result<()> {
     let _lock = Lock::take(path)?;
     let mut config = read(path)?;
-    let (owner, replaced) = (owner_of(&config, context), replaced_by(&config, context));
+    let owner = owner_of(&config, context);
+    let replaced = replaced_by(&config, context);
     let process = process_of(&config, context);
     put_entry(&mut config, context, entry, (owner.as_ref(), process.as_ref()), replaced.as_deref())?;
     if text(&config, "current-context").is_empty() {
@@ -392,7 +393,8 @@ pub(crate) fn contexts(path: &Path) -> Result<Vec<Context>> {
     let mut ours: Vec<&str> = names(&config, "contexts").into_iter().filter(is_ours).collect();
     ours.sort_by_key(|name| (*name != current, *name != CONTEXT));
     let context = |name: &str| {
-        let (owner, process) = (owner_of(&config, name), process_of(&config, name));
+        let owner = owner_of(&config, name);
+        let process = process_of(&config, name);
         Some(Context { name: name.to_owned(), entry: entry_in(&config, name)?, owner, process })
     };
     Ok(ours.into_iter().filter_map(context).collect())
@@ -420,7 +422,8 @@ pub(crate) fn context_of(path: &Path, entry: &Entry) -> Result<String> {
 }
 
 fn entry_in(config: &Map<String, Value>, context: &str) -> Option<Entry> {
-    let (cluster, user) = (named(config, "clusters", "cluster", context)?, named(config, "users", "user", context)?);
+    let cluster = named(config, "clusters", "cluster", context)?;
+    let user = named(config, "users", "user", context)?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let ca = from_base64(&text(&cluster["certificate-authority-data"])).unwrap_or_default();
     let extensions = cluster["extensions"].as_array().into_iter().flatten();
@@ -576,7 +579,8 @@ mod tests {
             return; // only root can give files away
         }
         let folder = tempfile::tempdir().unwrap();
-        let (home, own) = (folder.path().join("home"), folder.path().join("own"));
+        let home = folder.path().join("home");
+        let own = folder.path().join("own");
         fs::create_dir(&home).unwrap();
         chown(&home, Some(4321), Some(4322)).unwrap();
         let owner = |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid())).unwrap();
@@ -595,7 +599,8 @@ mod tests {
     #[test]
     fn a_link_in_the_place_of_an_unfinished_file_is_not_written_to() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, other) = (folder.path().join("config"), folder.path().join("other"));
+        let path = folder.path().join("config");
+        let other = folder.path().join("other");
         fs::write(&other, "of somebody else").unwrap();
         #[cfg(unix)]
         std::os::unix::fs::symlink(&other, folder.path().join("config.coracle-unfinished")).unwrap();
@@ -654,7 +659,8 @@ mod tests {
         let path = folder.path().join("config");
         std::thread::scope(|scope| {
             for number in 0..8 {
-                let (folder, path) = (folder.path(), &path);
+                let folder = folder.path();
+                let path = &path;
                 scope.spawn(move || {
                     let entry = Entry { token: number.to_string(), ..entry() };
                     let written = write(path, &entry, &kept(folder, &format!("lab{number}"), true)).unwrap();

@@ -34,7 +34,8 @@ pub(crate) async fn until_ready(
     }
     let bar = is_lively().then(spinner);
     let mut stop = std::pin::pin!(stop);
-    let (mut last, mut changed) = (BTreeMap::new(), tokio::time::Instant::now());
+    let mut last = BTreeMap::new();
+    let mut changed = tokio::time::Instant::now();
     loop {
         let mut states = BTreeMap::new();
         let mut ready = true;
@@ -104,7 +105,8 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
         return Ok(State { title, text, ready });
     }
     let number = |value: &Value| value.as_i64().unwrap_or(0);
-    let (wanted, available) = (number(&now["spec"]["replicas"]), number(&now["status"]["availableReplicas"]));
+    let wanted = number(&now["spec"]["replicas"]);
+    let available = number(&now["status"]["availableReplicas"]);
     let mut text = format!("{available}/{wanted} ready");
     if !ready {
         let pods = pods_of(connection, &now).await?;

@@ -49,7 +49,8 @@ impl ServerLock {
     pub(crate) fn take(data_dir: &Path, servers: &[String]) -> Result<Self> {
         let (server, others) = servers.split_first().context("the member has no address")?;
         let contents = ServerFile { server: server.clone(), others: others.to_vec(), pid: std::process::id() };
-        let (path, text) = (path(data_dir), serde_json::to_vec(&contents)?);
+        let path = path(data_dir);
+        let text = serde_json::to_vec(&contents)?;
         let written = OpenOptions::new().write(true).create(true).truncate(false).open(&path).and_then(|mut file| {
             file.write_all(&text)?;
             file.set_len(text.len() as u64)?;
@@ -89,7 +90,8 @@ pub(crate) fn read(data_dir: &Path) -> Option<ServerFile> {
 ///
 /// Waits while a process holds the directory and does not answer. A stopping member closes its API before it removes its containers.
 pub(crate) async fn running(data_dir: &Path) -> Result<Option<(Entry, Connection)>> {
-    let (began, mut told) = (Instant::now(), false);
+    let began = Instant::now();
+    let mut told = false;
     while let (Some(ServerFile { pid, .. }), Some(entry)) = (read(data_dir), connection::entry_of(data_dir)?) {
         let connection = Connection::to(&entry)?;
         if connection.is_alive().await {

@@ -97,7 +97,8 @@ fn approval(definition: &Definition) -> Option<(&'static str, &'static str, Stri
 
 /// Gives a definition each name that is free. A name that the definition gives up stays taken until the next reconcile.
 fn accept<'a>(definition: &'a Definition, taken: &mut BTreeSet<Name<'a>>, now: Timestamp) -> Option<Action> {
-    let (wanted, before) = (&definition.names, &definition.status["acceptedNames"]);
+    let wanted = &definition.names;
+    let before = &definition.status["acceptedNames"];
     let mut own: BTreeSet<Name<'_>> = names_in(before).collect();
     let mut accepted = json!({"categories": wanted["categories"]});
     let mut conflict = None;

@@ -40,7 +40,8 @@ impl Execution {
         let steps = actions.into_iter().enumerate().map(|(index, action)| {
             let (objects, action) = action.into_parts();
             let prerequisites = objects.iter().filter_map(|object| writes.get(object)).flatten().copied().collect();
-            let (verb, mut previous) = (action.verb(), None);
+            let verb = action.verb();
+            let mut previous = None;
             if verb.is_write() {
                 let earlier = writes.entry(action.target().clone()).or_default();
                 previous = earlier.last().copied();
@@ -74,7 +75,8 @@ impl Execution {
     pub fn answered(&mut self, index: usize, result: Result<(), Status>) {
         let step = &mut self.steps[index];
         let is_gone = step.verb == Verb::Delete && result.as_ref().is_err_and(|status| status.code == 404);
-        (step.is_finished, step.result) = (true, Some(if is_gone { Ok(()) } else { result }));
+        step.is_finished = true;
+        step.result = Some(if is_gone { Ok(()) } else { result });
     }
 
     /// Whether every action is answered or dropped. Ask after [`Self::next_ready`] has returned `None`.

@@ -195,7 +195,8 @@ impl Manager {
         self.now = now.mono;
         let Some(InFlight { slot, attempts, cut }) = self.in_flight.remove(&id) else { return };
         let changed = self.busy.remove(&slot).unwrap_or(false);
-        let (mut written, mut failures) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut failures = Vec::new();
         for ((verb, target), result) in attempts.into_iter().zip(results).filter(|((verb, _), _)| verb.is_write()) {
             match result {
                 Some(Ok(())) => written.push(target),
@@ -283,7 +284,8 @@ impl Manager {
                 true
             }
             Err(panic) => {
-                let (index, key) = (*index, object.key().clone());
+                let index = *index;
+                let key = object.key().clone();
                 self.say_panicked(view, index, &key, &panic);
                 self.unheard.add_after_failure((at, key), BACKOFF, self.now);
                 false

@@ -36,7 +36,8 @@ struct Lists {
 
 impl From<Parts> for NodeHealth {
     fn from(node: Parts) -> Self {
-        let (spec, status) = (node.spec.unwrap_or_default(), node.status.unwrap_or_default());
+        let spec = node.spec.unwrap_or_default();
+        let status = node.status.unwrap_or_default();
         Self {
             ready: List::from_json(&status.conditions).of_type(READY).status().to_owned(),
             evicts: List::from_json(&spec.taints).any(|taint: Taint| taint.effect == "NoExecute"),

@@ -244,7 +244,8 @@ impl NodeLifecycleController {
         if has_taint(node, key, "NoExecute") {
             return (true, None);
         }
-        let (total, ill) = (context.view.count(&NODES, None), self.count_ill(context.view));
+        let total = context.view.count(&NODES, None);
+        let ill = self.count_ill(context.view);
         let mostly_ill = ill > 2 && ill * 100 >= ILL_PERCENT * total;
         if ill == total || (mostly_ill && total <= SMALL_CLUSTER) {
             // If no node is ready, the fault is probably the leader's: pods stay where they are.

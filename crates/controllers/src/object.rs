@@ -153,7 +153,8 @@ pub(crate) fn delete(object: &Object, propagation: Option<&'static str>) -> Acti
 
 /// Deletes an object only if nothing has changed it since it was read.
 pub(crate) fn delete_unchanged(object: &Object, propagation: Option<&'static str>) -> Action {
-    let (key, uid) = (object.key().clone(), object.metadata().uid.clone());
+    let key = object.key().clone();
+    let uid = object.metadata().uid.clone();
     Action::Delete { key, uid, revision: Some(object.revision()), propagation, grace_period: None }
 }
 

@@ -109,7 +109,8 @@ impl Pod {
     fn of_parts(object: &Object) -> Option<Self> {
         let outline = object.outline();
         let text = |name: &str| std::str::from_utf8(outline.text(name)?).ok();
-        let (spec, status) = (text("spec")?, text("status")?);
+        let spec = text("spec")?;
+        let status = text("status")?;
         let metadata = outline.child("metadata");
         let annotations = metadata.text("annotations").map_or(Ok(BTreeMap::new()), serde_json::from_slice).ok()?;
         Some(Self {

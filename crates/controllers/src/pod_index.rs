@@ -84,7 +84,8 @@ impl PodIndex {
 
     /// The cohorts that an object controls.
     pub(crate) fn controlled_by(&self, owner: &Object) -> Vec<(&Labels, &Cohort)> {
-        let (namespace, uid) = (self.namespaces.get(&owner.key().namespace), &owner.metadata().uid);
+        let namespace = self.namespaces.get(&owner.key().namespace);
+        let uid = &owner.metadata().uid;
         namespace.and_then(|one| one.cohorts.get(uid)).filter(|_| uid.is_some()).into_iter().flatten().collect()
     }
 
@@ -121,8 +122,8 @@ impl PodIndex {
         {
             namespace.leave(&old);
         }
-        let (cohorts, labels) =
-            (namespace.cohorts.entry(controller_of(object)).or_default(), &object.metadata().labels);
+        let cohorts = namespace.cohorts.entry(controller_of(object)).or_default();
+        let labels = &object.metadata().labels;
         match cohorts.get_mut(labels) {
             Some(cohort) => cohort.add(&entry),
             None => cohorts.entry(Labels::clone(labels)).or_default().add(&entry),
@@ -183,7 +184,8 @@ impl Cohort {
     /// How many active pods have been ready for `min_ready`, and the time until the next one has.
     pub(crate) fn available(&self, min_ready: Duration, now: Timestamp) -> (usize, Option<Duration>) {
         let undated = self.ready_since.get(&None::<Timestamp>).filter(|_| !min_ready.is_zero());
-        let (mut available, mut next) = (self.ready - undated.copied().unwrap_or(0), None);
+        let mut available = self.ready - undated.copied().unwrap_or(0);
+        let mut next = None;
         for (since, count) in self.ready_since.iter().rev() {
             let Some(at) = since.map(|since| since + min_ready).filter(|at| *at > now) else { break };
             available -= count;

@@ -42,7 +42,8 @@ impl Failure {
             Verb::Delete => ("FailedDelete", "deleting"),
             _ => ("FailedUpdate", "updating"),
         };
-        let (ObjectKey { resource, name, .. }, why) = (&self.target, &self.status.message);
+        let ObjectKey { resource, name, .. } = &self.target;
+        let why = &self.status.message;
         if self.changes_pod_count() {
             return (reason, format!("Error {doing}: {why}"));
         }
@@ -104,7 +105,8 @@ impl Refusals {
         most: usize,
         key: impl Fn(&T) -> &ObjectKey,
     ) -> Vec<T> {
-        let (mut picked, mut refused) = (Vec::new(), Vec::new());
+        let mut picked = Vec::new();
+        let mut refused = Vec::new();
         for item in items {
             match self.objects.get(key(&item)) {
                 _ if picked.len() == most => return picked,
@@ -122,7 +124,8 @@ impl Refusals {
     pub(crate) fn cut(&self, actions: Vec<Action>) -> Vec<Action> {
         let mut deferred = BTreeSet::new();
         let (late, mut first): (Vec<_>, Vec<_>) = actions.into_iter().partition(|action| {
-            let (target, is_write) = (action.target(), action.verb().is_write());
+            let target = action.target();
+            let is_write = action.verb().is_write();
             let is_late = (is_write && (self.objects.contains_key(target) || deferred.contains(target)))
                 || action.prerequisites().iter().any(|object| deferred.contains(object));
             if is_late && is_write {

@@ -423,7 +423,8 @@ pub(crate) fn summary(action: &Action) -> String {
     if let Action::Event(event) = action {
         return format!("event {}", event.reason);
     }
-    let (line, target) = (describe(action), action.target());
+    let line = describe(action);
+    let target = action.target();
     let kind =
         KINDS.into_iter().find(|(_, resource, _)| *resource == target.resource).expect("a kind of the table").2.kind;
     let is_generated = |(_, end): &(&str, &str)| end.len() >= 5 && end.chars().all(char::is_alphanumeric);

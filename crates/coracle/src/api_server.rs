@@ -103,7 +103,8 @@ impl ApiServer {
         (term, credential): (Option<u64>, Option<&Credential>),
         mut turn: Option<&mut Turn>,
     ) -> Answer {
-        let (replica, server) = (&*self.replica, (&self.options, &self.heartbeats));
+        let replica = &*self.replica;
+        let server = (&self.options, &self.heartbeats);
         let (mut handler, mut step) =
             RequestHandler::start(member, server, replica.now(), request, term, self.fork_rng());
         loop {
@@ -147,7 +148,8 @@ impl ApiServer {
     /// The usage of the cluster's nodes, this process's first.
     async fn usage(&self) -> serde_json::Value {
         let mut usages = self.nodes.usage.all();
-        let (others, view) = (self.peers.usage().await, self.replica.view());
+        let others = self.peers.usage().await;
+        let view = self.replica.view();
         for mut usage in others {
             // A worker must not steer the autoscalers of other nodes' pods.
             usage.containers.retain(|container| is_own_pod(&view, &usage.node, &container.pod));

@@ -143,7 +143,8 @@ impl Files {
         } else {
             fs::rename(&self.path, older(&self.path, 1))?;
         }
-        (self.file, self.bytes) = (append(&self.path)?, 0);
+        self.file = append(&self.path)?;
+        self.bytes = 0;
         Ok(())
     }
 }

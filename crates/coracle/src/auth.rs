@@ -84,7 +84,8 @@ mod tests {
     fn a_wrong_token_is_refused_and_none_is_anonymous() {
         let keyring = || Arc::new(Keyring::new(Identity::generate(None, None).unwrap(), None));
         let authenticator = Authenticator::new(keyring(), ISSUER.into());
-        let (own, other) = (authenticator.keyring.identity(), keyring().identity());
+        let own = authenticator.keyring.identity();
+        let other = keyring().identity();
         let view = Store::new(StoreOptions::default()).view();
         let user = |header: Option<&str>| authenticator.user(header, &view, Timestamp::EPOCH).map(|(user, _)| user);
         assert_eq!(user(Some(&format!("Bearer {}", own.token))).unwrap().name, "admin");

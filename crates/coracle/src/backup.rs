@@ -217,7 +217,8 @@ fn restore_part(root: &Path, part: &Part, bytes: &mut BackupSections) -> io::Res
             if !coracle_api::name::dns_subdomain(name).is_empty() {
                 return Err(io::Error::other("its name is invalid"));
             }
-            let (staging, folder) = (root.join(volumes::STAGING).join(name), root.join(VOLUMES).join(name));
+            let staging = root.join(volumes::STAGING).join(name);
+            let folder = root.join(VOLUMES).join(name);
             let summary = archive::unpack(bytes, &staging)?;
             volumes::install(&staging, &folder)?;
             claims::record(&folder, claim);
@@ -236,7 +237,8 @@ fn point_volumes(store: &mut Store, term: u64, restored: &[Part], directory: &Pa
         let volume = view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", name))?;
         let mut value = volume.value(None);
         value["metadata"]["annotations"][FOLDER] = directory.join(VOLUMES).join(name).to_string_lossy().into();
-        let (key, attributes) = (volume.key().clone(), volume.attributes().clone());
+        let key = volume.key().clone();
+        let attributes = volume.attributes().clone();
         Some(Write::Put { key, body: Object::body_of(&mut value), attributes })
     });
     let transactions = writes.map(|write| Transaction { writes: vec![write], ..Transaction::default() }).collect();

@@ -188,7 +188,8 @@ impl Brain {
     }
 
     fn step(&mut self, input: Input) {
-        let (name, before) = (self.waits.slow_log.note(&input), self.plane.view().revision());
+        let name = self.waits.slow_log.note(&input);
+        let before = self.plane.view().revision();
         let mut inputs = vec![input];
         let now = self.clock.now();
         if clock_jumped(self.last_step, now) {
@@ -218,7 +219,8 @@ impl Brain {
 
     /// Publishes the new view before any client learns that its write succeeded.
     fn publish(&mut self) {
-        let (listed, group) = (self.plane.view().last_change(&MEMBERS), self.plane.membership());
+        let listed = self.plane.view().last_change(&MEMBERS);
+        let group = self.plane.membership();
         if self.waits.listed.as_ref().is_none_or(|(last, known)| *last != listed || known != group) {
             // The incarnation comes first, because a peer obeys a refusal without one.
             if let Some(network) = self.peers.network() {
@@ -327,7 +329,8 @@ impl Brain {
         match &self.disk {
             Disk::File(wal) => wal.save(Saving { index, term, state: Box::new(move || view.snapshot()) }),
             Disk::Memory(disk) => {
-                let (disk, brain) = (Arc::clone(disk), self.api.replica.brain.clone());
+                let disk = Arc::clone(disk);
+                let brain = self.api.replica.brain.clone();
                 self.requests.spawn(async move {
                     let encoded = tokio::task::spawn_blocking(move || disk.save(index, view.snapshot().into())).await;
                     if encoded.is_ok() {
@@ -347,7 +350,9 @@ impl Brain {
             Disk::Memory(disk) => Source::Memory(Arc::clone(disk)),
             Disk::None => return,
         };
-        let (from, peers, brain) = (self.id, Arc::clone(&self.peers), self.api.replica.brain.clone());
+        let from = self.id;
+        let peers = Arc::clone(&self.peers);
+        let brain = self.api.replica.brain.clone();
         self.requests.spawn(async move {
             let state = tokio::task::spawn_blocking(move || source.read(mark.index)).await.ok().flatten();
             let sent = if let Some(state) = state {
@@ -368,7 +373,8 @@ impl Brain {
             Disk::Memory(disk) => Source::Memory(Arc::clone(disk)),
             Disk::None => return,
         };
-        let (options, brain) = (self.store.clone(), self.api.replica.brain.clone());
+        let options = self.store.clone();
+        let brain = self.api.replica.brain.clone();
         self.requests.spawn(async move {
             let read = tokio::task::spawn_blocking(move || {
                 let store = Store::restore(options, &state).map_err(|error| error.to_string())?;

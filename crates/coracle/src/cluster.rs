@@ -86,7 +86,8 @@ impl Cluster {
         for (id, member) in &members {
             servers.set(*id, &member.server);
         }
-        let (stop, failure) = (process.shutdown.clone(), Arc::clone(&process.failure));
+        let stop = process.shutdown.clone();
+        let failure = Arc::clone(&process.failure);
         let spin = Arc::new(SpinDetector::new(process.clock.clone(), process.settings.spin_timeout, stop, failure));
         Self {
             process,
@@ -751,7 +752,8 @@ impl ClusterMember<'_> {
     ///
     /// When the member is already running, its address is in use, its data is unusable, or it finds no leader in time.
     pub async fn start(&self) -> ClusterResult<()> {
-        let (cluster, id) = (self.cluster, self.id);
+        let cluster = self.cluster;
+        let id = self.id;
         if self.is_running() {
             return Err(Error::new(ErrorKind::Invalid, format!("member {} is already running", id.0)));
         }

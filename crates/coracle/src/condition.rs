@@ -115,7 +115,8 @@ impl Condition {
 
     /// Refuses a condition that no object of this resource can meet. `object` may show conditions that Kubernetes does not define.
     pub(crate) fn check(&self, registry: &Registry, resource: &Resource, object: &Value) -> Result<(), String> {
-        let (kind, builtin) = (&*resource.gvk.kind, builtin_kind(&resource.group_resource));
+        let kind = &*resource.gvk.kind;
+        let builtin = builtin_kind(&resource.group_resource);
         let fits = match self {
             Self::Exists | Self::Deleted | Self::When(_) => true,
             Self::Status(wanted) => return check_status(wanted, registry, resource, object),
@@ -298,7 +299,8 @@ fn is_current(object: &Value) -> bool {
 /// Whether an object has a condition (`Available`, `Available=False`) or a status field of a value (`phase=Running`).
 fn has(object: &Value, condition: &str) -> bool {
     let (name, wanted) = condition.split_once('=').unwrap_or((condition, "True"));
-    let (status, generation) = (&object["status"], json::number(&object["metadata"], "generation"));
+    let status = &object["status"];
+    let generation = json::number(&object["metadata"], "generation");
     let is_it = |condition: &Value| {
         let is_current = condition["observedGeneration"].as_i64().is_none_or(|observed| observed >= generation);
         condition["type"] == name
@@ -352,7 +354,8 @@ fn status_fields(registry: &Registry, resource: &Resource) -> Option<Vec<Field>>
 }
 
 fn check_status(wanted: &str, registry: &Registry, resource: &Resource, object: &Value) -> Result<(), String> {
-    let ((name, value), kind) = (wanted.split_once('=').unwrap_or((wanted, "True")), &*resource.gvk.kind);
+    let (name, value) = wanted.split_once('=').unwrap_or((wanted, "True"));
+    let kind = &*resource.gvk.kind;
     let Some(fields) = status_fields(registry, resource) else { return Ok(()) };
     if let Some(Field { is_json, values, .. }) = fields.iter().find(|field| field.name == name) {
         if !values.is_empty() && !values.iter().any(|known| known == value) {

@@ -120,7 +120,8 @@ pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<Opti
 
 /// Starts the stopped Deployments that this member's connections wait for, until the member stops.
 async fn scale_from_zero(reconciler: Reconciler, plane: Arc<DataPlane>) {
-    let (scaler, reporter) = (&plane.scaler, &tokio::sync::Mutex::new(Reporter::new(&plane, COMPONENT)));
+    let scaler = &plane.scaler;
+    let reporter = &tokio::sync::Mutex::new(Reporter::new(&plane, COMPONENT));
     let end = |StartEnded { key, event }| async move {
         scaler.end_start(&key);
         if let Some(event) = event {
@@ -142,6 +143,7 @@ pub async fn help_host_network() -> std::io::Result<()> {
 
     let input = std::fs::File::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     let output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
-    let (input, output) = (tokio::fs::File::from_std(input), tokio::fs::File::from_std(output));
+    let input = tokio::fs::File::from_std(input);
+    let output = tokio::fs::File::from_std(output);
     coracle_network::host_network::help(input, output).await
 }

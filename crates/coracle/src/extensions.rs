@@ -60,7 +60,8 @@ impl Extensions {
     /// An aggregated API server, with the certificate that the front proxy shows to it.
     pub(crate) fn server(&self, backend: Backend) -> Result<Server, Status> {
         let mut kept = self.front_proxy.lock().unwrap_or_else(PoisonError::into_inner);
-        let (identity, now) = (self.keyring.identity(), Clock::system().now().wall);
+        let identity = self.keyring.identity();
+        let now = Clock::system().now().wall;
         if kept.as_ref().is_none_or(|(signed, under)| *under != identity.generation() || tls::is_due(signed, now)) {
             let mut params = CertificateParams::default();
             params.distinguished_name = tls::name(FRONT_PROXY, None);
@@ -159,7 +160,8 @@ async fn call(api: &ApiServer, call: &WebhookCall) -> WebhookOutcome {
         }
         return outcome;
     }
-    let (endpoint, ca_bundle) = (call.client.endpoint.clone(), Some(call.client.ca_bundle.clone()));
+    let endpoint = call.client.endpoint.clone();
+    let ca_bundle = Some(call.client.ca_bundle.clone());
     let server = Server { endpoint, ca_bundle, identity: None };
     let request = http::Request::post(call.path_and_query())
         .header(CONTENT_TYPE, "application/json")

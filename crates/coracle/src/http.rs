@@ -112,7 +112,8 @@ async fn handle(server: Arc<HttpServer>, request: http::Request<Body>, id: Strin
     if let Ok(id) = HeaderValue::from_str(&id) {
         response.headers_mut().insert("audit-id", id);
     }
-    let (code, took) = (response.status().as_u16(), started.elapsed());
+    let code = response.status().as_u16();
+    let took = started.elapsed();
     server.metrics.request(labels(&server.replica.view().registry(), &parts), code, took);
     tracing::debug!(code, ?took, "answered");
     let Some(Outside { movement, .. }) = outside else { return response };
@@ -217,7 +218,8 @@ fn authenticate(
     if let Some(Certified { user, .. }) = parts.extensions.get() {
         return Ok(user.clone());
     }
-    let (view, now) = (server.replica.view(), server.replica.now().wall);
+    let view = server.replica.view();
+    let now = server.replica.now().wall;
     let (user, credential) = server.api.authenticator.user(authorization?.as_deref(), &view, now)?;
     if let Some(credential) = credential {
         parts.extensions.insert(credential);
@@ -323,7 +325,8 @@ async fn answer(
     }
     if parts.method == http::Method::GET && crate::usage::pages::OWN_PATHS.contains(&path.as_str()) {
         // A kubelet authorizes these as `nodes/metrics` and `nodes/stats`.
-        let (node, _turn) = (&server.api.data_plane.node, wait_for_turn(flow).await?);
+        let node = &server.api.data_plane.node;
+        let _turn = wait_for_turn(flow).await?;
         let mut request = Request::new(Method::Get, format!("/api/v1/nodes/{node}{path}"), user);
         request.headers = passed_headers(&parts.headers);
         check_head(server, &request).await?;
@@ -466,7 +469,8 @@ async fn call(
 pub(crate) fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
     let mut extensions = http::Extensions::new();
     extensions.insert(Trusted(user));
-    let (router, views) = (router(Arc::clone(server)), server.replica.views.clone());
+    let router = router(Arc::clone(server));
+    let views = server.replica.views.clone();
     Caller { router, views, extensions, headers: HeaderMap::new() }
 }
 
@@ -486,7 +490,8 @@ async fn answer_manifest(
     // The objects' requests take slots of their own, so this one counts as a stream after the reading.
     let turn = wait_for_turn(flow).await?;
     let _permit = flow.map(Flow::stream).transpose()?;
-    let (manifest, length) = (route::read(&text), text.len());
+    let manifest = route::read(&text);
+    let length = text.len();
     drop((text, turn));
     let report = match manifest {
         Ok(manifest) => {
@@ -611,7 +616,8 @@ mod tests {
         let done = Arc::new(AtomicUsize::new(0));
         let flooding: Vec<_> = (0..4_000)
             .map(|_| {
-                let (answer, done) = (flood("/api/v1/configmaps"), Arc::clone(&done));
+                let answer = flood("/api/v1/configmaps");
+                let done = Arc::clone(&done);
                 tokio::spawn(async move {
                     let status = answer.await.status();
                     done.fetch_add(1, Ordering::Relaxed);
@@ -666,7 +672,8 @@ mod tests {
             webhooks: [{name: a.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {url: 'https://a'},
             rules: [{operations: [CONNECT], apiGroups: [''], apiVersions: [v1], resources: [pods/exec]}]}]}";
         cluster.apply(configuration).await.unwrap();
-        let (ask, began) = (outside(&cluster, "jane"), cluster.now());
+        let ask = outside(&cluster, "jane");
+        let began = cluster.now();
         let execs = (0..13).map(|_| ask("/api/v1/namespaces/default/pods/web/exec"));
         let (first, _, waiting) = futures_util::future::select_all(execs).await;
         assert_eq!(first.status(), 429);
@@ -682,7 +689,8 @@ mod tests {
         let cluster = Cluster::builder().clock(crate::ClusterClock::Virtual).limits(limits).start().await.unwrap();
         let secret = |number| format!("---\n{{apiVersion: v1, kind: Secret, metadata: {{name: s{number}}}}}\n");
         let body = Body::from((0..5).map(secret).collect::<String>());
-        let (mut request, began) = (http::Request::post("/coracle/v1/apply").body(body).unwrap(), cluster.now());
+        let mut request = http::Request::post("/coracle/v1/apply").body(body).unwrap();
+        let began = cluster.now();
         request.extensions_mut().insert(Trusted(UserInfo::admin("jane")));
         request.extensions_mut().insert(Outside { movement: Arc::default(), from: [192, 0, 2, 1].into() });
         assert_eq!(router(cluster.server()).oneshot(request).await.unwrap().status(), 200);

@@ -192,8 +192,8 @@ impl Identity {
         }
         let pod_range = read_range(directory)?;
         if let Some(replacement) = Replacement::kept_in(directory) {
-            let (authority, token_key) =
-                (replacement.authority.clone(), TokenKey::read(&replacement.token_key)?.into());
+            let authority = replacement.authority.clone();
+            let token_key = TokenKey::read(&replacement.token_key)?.into();
             if !read(directory, CERTIFICATE).is_ok_and(|found| found == authority.certificate) {
                 write(directory, CERTIFICATE, &authority.certificate)?;
             }
@@ -337,8 +337,8 @@ mod tests {
             for name in &order[..written] {
                 write(&directory, name, &new.text(name)).unwrap();
             }
-            let (found, expected) =
-                (Identity::kept_in(&directory, None).unwrap(), if written > 1 { &new } else { &old });
+            let found = Identity::kept_in(&directory, None).unwrap();
+            let expected = if written > 1 { &new } else { &old };
             assert_eq!((found.token_key.pem(), &found.token), (expected.token_key.pem(), &new.token));
             assert_eq!(read(&directory, CERTIFICATE).unwrap(), expected.authority.certificate);
             assert_eq!(found.short_name(), old.short_name());

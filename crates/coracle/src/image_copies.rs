@@ -83,7 +83,8 @@ impl ImageNodes {
         directory: Option<&Path>,
         wake: Box<dyn Fn(String) + Send + Sync>,
     ) {
-        let (directory, fetches) = (directory.map(Path::to_owned), Semaphore::new(FETCHES_MAX));
+        let directory = directory.map(Path::to_owned);
+        let fetches = Semaphore::new(FETCHES_MAX);
         let added = Node { stores, directory, wake, unlisted: Mutex::default(), has_unlisted: Notify::new(), fetches };
         self.nodes.write().unwrap_or_else(PoisonError::into_inner).insert(node.to_owned(), Arc::new(added));
     }
@@ -283,7 +284,8 @@ impl Copies {
         name: &str,
         import: impl Future<Output = Result<T, E>>,
     ) -> Result<(T, Option<String>), E> {
-        let (own, name) = (&self.link.node, canonical_image_name(name).unwrap_or_default());
+        let own = &self.link.node;
+        let name = canonical_image_name(name).unwrap_or_default();
         let lock = self.nodes.lock(&name).await;
         let imported = import.await?;
         let is_virtual = self.link.replica.clock.is_virtual();
@@ -415,7 +417,8 @@ impl Copies {
 
     /// Replaces the node's image `local` by the listed one. The caller holds the name's lock.
     async fn fetch(&self, name: &str, entry: &ClusterImage, local: Option<&LocalImage>) -> Result<(), String> {
-        let (own, version) = (&self.link.node, &entry.version);
+        let own = &self.link.node;
+        let version = &entry.version;
         let node = self.nodes.get(own)?;
         let store = node.stores.iter().find(|store| store.holds_containers() == version.architecture.is_some());
         let store = store
@@ -431,7 +434,8 @@ impl Copies {
         let file = node.directory.as_deref().map(|directory| restored_file(directory, &version.checksum));
         let file = file.filter(|file| file.exists());
         let others = entry.holders().filter(|holder| holder != own).map(Some);
-        let (sources, mut failures): (Vec<_>, _) = (file.iter().map(|_| None).chain(others).collect(), Vec::new());
+        let sources: Vec<_> = file.iter().map(|_| None).chain(others).collect();
+        let mut failures = Vec::new();
         for holder in sources {
             let received = async {
                 let contents = match (holder, file.clone()) {

@@ -119,7 +119,8 @@ pub(crate) struct Inbox {
 impl Inbox {
     /// Two empty queues.
     pub(crate) fn open() -> (Sender, Self) {
-        let (urgent, ordinary) = (mpsc::channel(URGENT_MAX), mpsc::channel(INPUTS_MAX));
+        let urgent = mpsc::channel(URGENT_MAX);
+        let ordinary = mpsc::channel(INPUTS_MAX);
         let inbox = Self { urgent: urgent.1, ordinary: ordinary.1, order: InboxOrder::default() };
         (Sender { urgent: urgent.0, ordinary: ordinary.0 }, inbox)
     }

@@ -245,7 +245,8 @@ impl Keyring {
 
     /// Takes the keys and revocations of a member's state, unless another member of the process is ahead.
     pub(crate) fn follow(&self, view: &View) -> Result<(), Error> {
-        let (changed, mut result) = (view.last_change(&CLUSTERS).max(view.last_change(&MEMBERS)), Ok(()));
+        let changed = view.last_change(&CLUSTERS).max(view.last_change(&MEMBERS));
+        let mut result = Ok(());
         if changed > self.trust.borrow().seen {
             self.trust.send_if_modified(|trust| {
                 let is_newer = changed > trust.seen;
@@ -267,7 +268,8 @@ impl Keyring {
 
     /// Completes with 401 once the credential is revoked.
     pub(crate) fn revocation(&self, credential: &Credential) -> impl Future<Output = Status> + Send + use<> {
-        let (mut trust, credential) = (self.subscribe(), credential.clone());
+        let mut trust = self.subscribe();
+        let credential = credential.clone();
         // Tokio's budget would let a busy request run on without a look at this future.
         tokio::task::coop::unconstrained(async move {
             let ended = trust.wait_for(|trust| trust.check(&credential).is_err()).await;

@@ -385,7 +385,8 @@ impl InstanceLog {
         let lines = self.lines.range(from..);
         let mut out = Vec::with_capacity(lines.clone().map(|line| HEAD_BYTES + line.text.len()).sum());
         // The lines of one write share their prefix.
-        let (mut like, mut head) = (None, String::new());
+        let mut like = None;
+        let mut head = String::new();
         for line in lines {
             let is_whole = line.text.ends_with(b"\n");
             if like != Some((line.at, line.stream, is_whole)) {
@@ -480,7 +481,8 @@ fn load_pod(pod: &fs::DirEntry, found: &mut BTreeMap<(Uid, String), Instances>) 
 fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
     let mut log = InstanceLog::default();
     let mut tells_end = false;
-    let (mut file, mut line) = (BufReader::new(File::open(path)?), Vec::new());
+    let mut file = BufReader::new(File::open(path)?);
+    let mut line = Vec::new();
     loop {
         line.clear();
         file.read_until(b'\n', &mut line)?;
@@ -489,13 +491,16 @@ fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
         log.written += line.len() + 1;
         let mut parts = line.splitn(4, |byte| *byte == b' ');
         let text = |part: Option<&[u8]>| String::from_utf8_lossy(part.unwrap_or_default()).into_owned();
-        let (at, stream, tag) = (text(parts.next()), text(parts.next()), text(parts.next()));
+        let at = text(parts.next());
+        let stream = text(parts.next());
+        let tag = text(parts.next());
         let rest = parts.next().unwrap_or_default();
         let stream = match stream.as_str() {
             "stdout" => LogStream::Stdout,
             "stderr" => LogStream::Stderr,
             "end" => {
-                (tells_end, log.failed) = (true, rest == b"failed");
+                tells_end = true;
+                log.failed = rest == b"failed";
                 continue;
             }
             _ => continue, // a damaged line

@@ -105,7 +105,8 @@ impl Manifest {
     ///
     /// As [`Self::parse`], and when a file is unreadable or a folder has no object.
     pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
-        let (path, mut manifest) = (path.as_ref(), Self::default());
+        let path = path.as_ref();
+        let mut manifest = Self::default();
         let unreadable = |path: &Path, error| invalid(format!("cannot read {}", path.display())).because(error);
         let mut files = vec![path.to_owned()];
         if path.is_dir() {
@@ -165,7 +166,8 @@ impl Manifest {
             invalid(error.message).at(Some(at(error.document, Position { line: error.line, column: error.column })))
         })?;
         for (document, number) in documents.into_iter().zip(1..) {
-            let (first, source) = (self.len(), document.source);
+            let first = self.len();
+            let source = document.source;
             let outline = is_list(&document.value).then(|| source.outline());
             let origin = Origin { start: at(number, source.start), source, path: String::new() };
             self.add(document.value, Some(origin), outline.as_ref())?;
@@ -253,10 +255,12 @@ impl Entry {
             Some(why) => Err(refuse(field, format!("{field} {text:?} {why}"))),
             None => Ok(()),
         };
-        let (version, kind) = (read("apiVersion", true)?, read("kind", true)?);
+        let version = read("apiVersion", true)?;
+        let kind = read("kind", true)?;
         let version = GroupVersion::parse(&version)
             .ok_or_else(|| refuse("apiVersion", format!("apiVersion {version:?} is not GROUP/VERSION or VERSION")))?;
-        let (namespace, name) = (read("metadata.namespace", false)?, read("metadata.name", true)?);
+        let namespace = read("metadata.namespace", false)?;
+        let name = read("metadata.name", true)?;
         segment("apiVersion", &version.group).and_then(|()| segment("apiVersion", &version.version))?;
         segment("metadata.namespace", &namespace).and_then(|()| segment("metadata.name", &name))?;
         let spec = &object["spec"];

@@ -214,7 +214,8 @@ impl Process {
     fn api_server(&self, id: MemberId, replica: Arc<Replica>, options: Arc<ServerOptions>, rng: Rng) -> Arc<ApiServer> {
         let Self { settings, keyring, nodes, peers, .. } = self;
         let authenticator = Authenticator::new(Arc::clone(keyring), options.issuer.clone());
-        let (rng, (pod_range, service_range)) = (Arc::new(Mutex::new(rng)), data_plane::ranges(&options));
+        let rng = Arc::new(Mutex::new(rng));
+        let (pod_range, service_range) = data_plane::ranges(&options);
         Arc::new_cyclic(|api| ApiServer {
             data_plane: Arc::new(DataPlane {
                 node: self.name_of(id),
@@ -325,7 +326,8 @@ impl Member {
         };
         let store = plane_options.store.clone();
         let (brain, inputs) = Inbox::open();
-        let (mut lock, metrics) = (None, Arc::new(Metrics::default()));
+        let mut lock = None;
+        let metrics = Arc::new(Metrics::default());
         let (disk, restored) = match (process.directory_of(id), process.disk_of(id)) {
             (Some(directory), _) => {
                 let opened = restart::open(&directory, Some(id), &store)?;
@@ -342,7 +344,8 @@ impl Member {
             }
             (None, None) => {
                 // No peer and no restart reads this log, and its snapshots cost nothing.
-                (plane_options.snapshot_after, plane_options.raft.tail) = (UNREAD_LOG_BYTES_MAX, 0);
+                plane_options.snapshot_after = UNREAD_LOG_BYTES_MAX;
+                plane_options.raft.tail = 0;
                 (Disk::None, None)
             }
         };
@@ -368,7 +371,8 @@ impl Member {
             waits: Waits::default(),
         };
         let brain = spawn_brain(brain, process.settings.clock)?;
-        let (leads, node_address) = (api.replica.leads.clone(), watch::Sender::new(None));
+        let leads = api.replica.leads.clone();
+        let node_address = watch::Sender::new(None);
         Ok(Self { id, api, server, node_address, leads, nodes: None, brain, tasks: Vec::new(), lock })
     }
 
@@ -379,7 +383,9 @@ impl Member {
         network: &Arc<Network>,
         address: Option<SocketAddr>,
     ) -> Result<Self, Error> {
-        let (id, lock, (sender, inbox)) = (network.me, Some(coracle_disk::lock(directory)?.lock()), Inbox::open());
+        let id = network.me;
+        let lock = Some(coracle_disk::lock(directory)?.lock());
+        let (sender, inbox) = Inbox::open();
         let (mut replica, publisher) = Replica::new(process.clock.clone(), sender, process.shutdown.child_token());
         replica.is_worker = true;
         let api = process.api_server(id, Arc::new(replica), Arc::new(process.server_options(address)), process.rng());
@@ -399,7 +405,8 @@ impl Member {
             reached: watch::Sender::default(),
         };
         let brain = tokio::spawn(watched("the worker", worker.run(inbox, publisher), move |why| supervisor.fail(why)));
-        let (leads, node_address) = (api.replica.leads.clone(), watch::Sender::new(None));
+        let leads = api.replica.leads.clone();
+        let node_address = watch::Sender::new(None);
         Ok(Self { id, api, server, node_address, leads, nodes: None, brain, tasks: Vec::new(), lock })
     }
 
@@ -434,8 +441,8 @@ impl Member {
     /// Serves HTTPS, and other members where there is a network.
     pub(crate) fn serve(&mut self, process: &Process, listener: TcpListener, address: SocketAddr) -> Result<(), Error> {
         let server = Arc::clone(&self.server);
-        let (identity, member_file) =
-            (process.keyring.identity(), process.directory.clone().zip(process.member_file.clone()));
+        let identity = process.keyring.identity();
+        let member_file = process.directory.clone().zip(process.member_file.clone());
         let presence = Presence::new(
             identity.authority.clone(),
             process.peers.network().cloned(),

@@ -50,7 +50,8 @@ impl ApiServer {
 impl HttpServer {
     /// The members, by the state of this member's connections.
     pub(crate) fn member_health(&self) -> Members {
-        let (own, (leader, voters)) = (self.origin.id, self.replica.leader_and_voters());
+        let own = self.origin.id;
+        let (leader, voters) = self.replica.leader_and_voters();
         let mut records = self.api.member_records();
         if records.is_empty() {
             // A cluster that cannot grow keeps no list.
@@ -74,7 +75,9 @@ impl HttpServer {
             let lost = self.api.peers.lost_at(id).filter(|_| role == Role::Away);
             let away_since = lost.map(|lost| (self.replica.now().wall - lost.elapsed()).rfc3339());
             let address = addresses.into_iter().next();
-            let (version, clock_offset, unreachable_at) = (None, None, None);
+            let version = None;
+            let clock_offset = None;
+            let unreachable_at = None;
             let is_separate = self.api.peers.is_separate(id);
             Member {
                 id: id.0,

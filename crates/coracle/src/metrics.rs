@@ -260,7 +260,9 @@ fn register_raft(registry: &mut Registry, Statistics { raft, log_bytes, counts, 
 }
 
 fn register_queues(registry: &mut Registry, queues: BTreeMap<&str, QueueStatistics>) {
-    let (depth, adds, retries) = (By::<Gauge>::default(), By::<Counter>::default(), By::<Counter>::default());
+    let depth = By::<Gauge>::default();
+    let adds = By::<Counter>::default();
+    let retries = By::<Counter>::default();
     for (name, queue) in queues {
         with(&depth, "name", name).set(signed(queue.depth));
         with(&adds, "name", name).inc_by(queue.adds);

@@ -164,7 +164,8 @@ impl NodeLoop {
         address: watch::Receiver<Option<IpAddr>>,
         scripts: BTreeMap<String, Script>,
     ) -> (Self, mpsc::UnboundedSender<News>) {
-        let ((sender, news), set) = (mpsc::unbounded_channel(), NodeSet::new(scripts, api.fork_rng()));
+        let (sender, news) = mpsc::unbounded_channel();
+        let set = NodeSet::new(scripts, api.fork_rng());
         let effects = Effects { member, api, logs, images, metrics, news: sender.clone(), real: BTreeMap::new() };
         (Self { set, news, address, unlisted: Vec::new(), effects }, sender)
     }
@@ -193,7 +194,8 @@ impl NodeLoop {
 
     async fn work(&mut self) -> Option<()> {
         let replica = Arc::clone(&self.effects.api.replica);
-        let (mut views, mut leads) = (replica.views.clone(), replica.leads.clone());
+        let mut views = replica.views.clone();
+        let mut leads = replica.leads.clone();
         let mut address = self.address.clone();
         let mut trust = self.effects.api.keyring.subscribe();
         let mut generation = trust.borrow_and_update().key_generation;
@@ -277,7 +279,10 @@ impl Effects {
     fn command(&self, node: Arc<str>, command: RuntimeCommand) {
         let runtime = Arc::clone(&self.real[&node].runtime);
         let RuntimeCommand::PullImage { pull, image, .. } = &command else { return runtime.command(command) };
-        let (pull, image, copies, news) = (*pull, image.clone(), self.api.copies(), self.news.clone());
+        let pull = *pull;
+        let image = image.clone();
+        let copies = self.api.copies();
+        let news = self.news.clone();
         if !copies.may_matter(&image) {
             return runtime.command(command);
         }
@@ -294,7 +299,8 @@ impl Effects {
         let api = &self.api;
         match output {
             NodeSetOutput::Request(id, request) => {
-                let (api, news) = (Arc::clone(api), self.news.clone());
+                let api = Arc::clone(api);
+                let news = self.news.clone();
                 let refusal = removed_node::refusal_of_registration(&api.replica.view(), self.member, &request);
                 tokio::spawn(async move {
                     let response = match refusal {
@@ -307,7 +313,8 @@ impl Effects {
             NodeSetOutput::Runtime(command) => self.command(node, command),
             NodeSetOutput::Checkpoint(checkpoint) => {
                 let real = self.real.get_mut(&node);
-                let (keeper, news) = (real.as_ref().and_then(|real| real.keeper.clone()), self.news.clone());
+                let keeper = real.as_ref().and_then(|real| real.keeper.clone());
+                let news = self.news.clone();
                 let saving = tokio::spawn(async move {
                     let result = if let Some(keeper) = keeper { keeper.save(checkpoint).await } else { Ok(()) };
                     let _ = news.send(News::agent(node, Input::CheckpointSaved(result)));
@@ -348,7 +355,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_real_node_hears_of_services() {
         let cluster = crate::Cluster::builder().nodes(0).start().await.unwrap();
-        let (mut feed, view) = (NodeFeed::default(), cluster.server().replica.view());
+        let mut feed = NodeFeed::default();
+        let view = cluster.server().replica.view();
         let is_service = |event: &WatchEvent| matches!(event, WatchEvent::Added(new) if new.key().resource == SERVICES);
         assert!(feed.add(&view, "real").iter().any(is_service));
         assert!(!feed.add_fake(&view, "fake").iter().any(is_service));

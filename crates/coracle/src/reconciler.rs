@@ -30,7 +30,9 @@ pub(crate) struct Reconciler {
 
 impl Reconciler {
     pub(crate) fn new(replica: &Replica, api: Arc<dyn Api>, metrics: &Arc<Metrics>) -> Self {
-        let (views, leads, shutdown) = (replica.views.clone(), replica.leads.clone(), replica.shutdown.clone());
+        let views = replica.views.clone();
+        let leads = replica.leads.clone();
+        let shutdown = replica.shutdown.clone();
         Self { views, leads, api, metrics: Arc::clone(metrics), shutdown }
     }
 
@@ -42,11 +44,14 @@ impl Reconciler {
         call: impl Fn(C::Call) -> Calling,
     ) {
         let Self { mut views, mut leads, api, metrics, shutdown } = self;
-        let (mut manager, mut jobs) = (MemberManager::new(controller), FuturesUnordered::new());
-        let (mut wanted, mut input) = (std::pin::pin!(wanted), Input::Wake);
+        let mut manager = MemberManager::new(controller);
+        let mut jobs = FuturesUnordered::new();
+        let mut wanted = std::pin::pin!(wanted);
+        let mut input = Input::Wake;
         let is_watching = !C::watches().is_empty();
         loop {
-            let (view, now) = (views.borrow_and_update().clone(), api.now());
+            let view = views.borrow_and_update().clone();
+            let now = api.now();
             let context = Context { view: &view, now, leads: *leads.borrow_and_update() };
             for Output { key, job, span } in manager.step(context, input) {
                 let doing = match job {
@@ -57,7 +62,8 @@ impl Reconciler {
             }
             drop(view);
             metrics.queue(C::NAME, manager.statistics());
-            let (wait, has_news) = (manager.next_wakeup().map(|at| at.saturating_since(now.mono)), manager.news());
+            let wait = manager.next_wakeup().map(|at| at.saturating_since(now.mono));
+            let has_news = manager.news();
             input = tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,

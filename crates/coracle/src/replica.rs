@@ -90,7 +90,8 @@ impl Publisher {
 
     /// Publishes a worker's objects, with the position of the full member that it follows, or the reason why it follows none.
     pub(crate) fn publish_mirror(&self, replica: &Replica, view: &View, source: Result<&Position, QuorumLoss>) {
-        let (position, loss) = (source.as_ref().ok().copied(), source.err());
+        let position = source.as_ref().ok().copied();
+        let loss = source.err();
         replica.quorum_loss.send_if_modified(|current| std::mem::replace(current, loss) != *current);
         replica.last.send_modify(|last| {
             follow(&mut last.view, view);
@@ -147,7 +148,8 @@ impl Replica {
     /// The replica of a brain that has not stepped yet.
     pub(crate) fn new(clock: Clock, brain: inbox::Sender, shutdown: CancellationToken) -> (Self, Publisher) {
         let empty = Store::new(StoreOptions::default()).view();
-        let (views, local_views) = (watch::channel(empty.clone()), watch::channel(empty.clone()));
+        let views = watch::channel(empty.clone());
+        let local_views = watch::channel(empty.clone());
         let leads = watch::channel(false);
         let replica = Self {
             clock,

@@ -47,7 +47,8 @@ pub(crate) fn withdrawal(view: &View, config: &NodeConfig) -> Option<Request> {
 
 /// The requests that apply a Service and its DaemonSet. They force nothing, so they take no field from another owner.
 pub(crate) fn applications(name: &str) -> [Request; 2] {
-    let (labels, metadata) = (json!({POD_LABEL: name}), json!({"name": name, "namespace": "default"}));
+    let labels = json!({POD_LABEL: name});
+    let metadata = json!({"name": name, "namespace": "default"});
     let container = json!({
         "name": name, "image": image(name), "imagePullPolicy": "Never", "ports": [{"name": "http", "containerPort": PORT}],
         // The strictest level of Pod Security asks for these.

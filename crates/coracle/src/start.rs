@@ -209,7 +209,8 @@ fn warn_of_little_memory(cluster: &Cluster) {
 /// Waits until a restarted member of several machines has found no majority, and its stored state has its node.
 async fn alone(process: &Process, cluster: &Cluster) -> Option<MemberId> {
     let id = process.peers.network().filter(|_| process.settings.has_node())?.me;
-    let (node, replica) = (ObjectKey::new(NODES, "", &process.name_of(id)), Arc::clone(&cluster.server().replica));
+    let node = ObjectKey::new(NODES, "", &process.name_of(id));
+    let replica = Arc::clone(&cluster.server().replica);
     replica.local_views.clone().wait_for(|view| view.object(&node).is_some()).await.ok()?;
     (!replica.is_current()).then_some(id)
 }
@@ -363,7 +364,8 @@ async fn open_member_file(
 }
 
 fn other_cluster(directory: &DataDirectory) -> String {
-    let (path, deletion) = (directory.path().display(), crate::claims::advice_to_delete(directory.path()));
+    let path = directory.path().display();
+    let deletion = crate::claims::advice_to_delete(directory.path());
     format!("{path} holds a member of another cluster: join with an empty directory, or {deletion}")
 }
 

@@ -427,8 +427,8 @@ pub(crate) mod tests {
         server: Arc<ServerConfig>,
     ) -> (NamedGroup, HandshakeKind) {
         let (near, far) = tokio::io::duplex(64 << 10);
-        let (connecting, accepting) =
-            (TlsConnector::from(client).connect(name, near), TlsAcceptor::from(server).accept(far));
+        let connecting = TlsConnector::from(client).connect(name, near);
+        let accepting = TlsAcceptor::from(server).accept(far);
         let (_client, server) = tokio::try_join!(connecting, accepting).unwrap();
         let (_, connection) = server.get_ref();
         (connection.negotiated_key_exchange_group().unwrap().name(), connection.handshake_kind().unwrap())
@@ -452,8 +452,8 @@ pub(crate) mod tests {
         for number in 0..=LINKS_MAX {
             authorities.push(authorities[number].successor(&format!("ca-{}", number + 1)).unwrap());
         }
-        let (certificate, newest) =
-            (ServerCertificate::new(authorities[0].clone(), &[], &[]).unwrap(), &authorities[LINKS_MAX + 1]);
+        let certificate = ServerCertificate::new(authorities[0].clone(), &[], &[]).unwrap();
+        let newest = &authorities[LINKS_MAX + 1];
         assert_eq!(newest.links.len(), LINKS_MAX);
         for trusted in &authorities[1..] {
             let client = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();

@@ -87,7 +87,8 @@ impl TokenKey {
     pub(crate) fn public_set(&self) -> Value {
         // An uncompressed point: 4, then the two coordinates.
         let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
-        let (x, y) = (BASE64.encode(x), BASE64.encode(y));
+        let x = BASE64.encode(x);
+        let y = BASE64.encode(y);
         json!({ "keys": [{ "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256", "x": x, "y": y }] })
     }
 }

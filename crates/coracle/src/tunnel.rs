@@ -78,7 +78,8 @@ pub(crate) async fn respond(
         }
         TunnelSpec::Aggregated { backend, user, body } => {
             let client = parts.extensions.get::<Outside>().map(|outside| outside.from);
-            let (extensions, plane) = (&server.api.extensions, &server.api.data_plane);
+            let extensions = &server.api.extensions;
+            let plane = &server.api.data_plane;
             let server = extensions.server(backend)?;
             Box::pin(extensions.client.pass_on(plane, &server, (&user, client), (parts, body), permit)).await
         }
@@ -156,7 +157,8 @@ impl Remote for Peers {
 
 /// Waits for a step of a transfer. A machine that sleeps closes no connection, so only its silence shows the failure.
 async fn while_heard<T>(peers: &Peers, node: &str, step: impl Future<Output = T>) -> std::io::Result<T> {
-    let (mut step, began) = (std::pin::pin!(step), tokio::time::Instant::now());
+    let mut step = std::pin::pin!(step);
+    let began = tokio::time::Instant::now();
     while !peers.is_silent(node) && began.elapsed() < TRANSFER_STALL {
         if let Ok(done) = tokio::time::timeout(Duration::from_secs(1), &mut step).await {
             return Ok(done);

@@ -55,7 +55,8 @@ pub(crate) struct Volumes {
 impl Volumes {
     /// Runs the controllers of this member's node until the member stops, and then removes the temporary volumes.
     pub(crate) async fn run(self, folders: Folders, (of_folders, of_moves): (Reconciler, Reconciler)) {
-        let (node, folders) = (self.link.node.clone(), Arc::new(folders));
+        let node = self.link.node.clone();
+        let folders = Arc::new(folders);
         self.nodes.0.write().unwrap_or_else(PoisonError::into_inner).insert(node.clone(), Arc::clone(&folders));
         let directory = folders.directory.clone();
         let restored = blocking(move || Ok(directory.as_deref().map(after_start).unwrap_or_default())).await;
@@ -75,7 +76,8 @@ impl Volumes {
 
     async fn call(&self, folders: &Folders, name: String, call: MoveCall) -> Result<String, String> {
         let root = folders.root().map_err(|error| error.to_string())?;
-        let (folder, staging) = (root.join(VOLUMES).join(&name), root.join(STAGING).join(&name));
+        let folder = root.join(VOLUMES).join(&name);
+        let staging = root.join(STAGING).join(&name);
         let path = folder.to_str().ok_or("the data directory's path is not UTF-8")?.to_owned();
         let done = match call {
             MoveCall::CatchUp => return self.link.catch_up().await.map(|()| path),

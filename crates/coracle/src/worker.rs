@@ -67,7 +67,9 @@ impl Worker {
 
     /// Follows one full member after another.
     async fn follow(&self, publisher: &Publisher) {
-        let (mut store, mut heard, mut told) = (self.load(), Instant::now(), String::new());
+        let mut store = self.load();
+        let mut heard = Instant::now();
+        let mut told = String::new();
         let mut upstreams: Upstreams = self.read_saved(UPSTREAMS_FILE).unwrap_or_default();
         let mut reported = Vec::new();
         self.network.incarnations.set_own(&store.view());
@@ -152,7 +154,8 @@ impl Worker {
     ) -> io::Result<std::convert::Infallible> {
         let asked = wire::encode(&(VERSION, &self.interfaces));
         let mut stream = timeout(SILENCE_MAX, self.network.feed(member, asked)).await??;
-        let (mut batch, mut is_first) = (Vec::new(), true);
+        let mut batch = Vec::new();
+        let mut is_first = true;
         loop {
             let bytes = timeout(SILENCE_MAX, frame::read(&mut stream)).await??;
             let position: Position = match wire::decode(&bytes).map_err(io::Error::other)? {
@@ -249,14 +252,17 @@ impl Worker {
 
     /// Saves each changed view, and the last one when the member stops.
     async fn keep_saved(&self) {
-        let (mut views, shutdown, mut has_failed) = (self.replica.views.clone(), &self.replica.shutdown, false);
+        let mut views = self.replica.views.clone();
+        let shutdown = &self.replica.shutdown;
+        let mut has_failed = false;
         loop {
             tokio::select! {
                 biased;
                 Ok(()) = views.changed() => {}
                 () = shutdown.cancelled() => return,
             }
-            let (view, directory): (View, _) = (views.borrow_and_update().clone(), self.directory.clone());
+            let view: View = views.borrow_and_update().clone();
+            let directory = self.directory.clone();
             let save = move || directory.write(FILE, &wire::encode(&(VERSION, view.revision(), items_of(&view))));
             let failure = crate::transfer::blocking(save).await.err();
             if let Some(error) = failure.as_ref().filter(|_| !has_failed) {

@@ -164,7 +164,8 @@ pub struct BackupPieces {
 impl BackupPieces {
     fn new(head: &BackupHead, contents: BackupContents, sealer: Sealer) -> Self {
         let head = wire::encode(&(MAGIC, BackupHead::FORMAT, head));
-        let (binding, plain) = (binding(&head), wire::encode(&contents));
+        let binding = binding(&head);
+        let plain = wire::encode(&contents);
         Self { head: Some(head.into()), binding, plain, sealed_until: 0, ends: Ends::Section, number: 0, sealer }
     }
 
@@ -296,7 +297,8 @@ pub(crate) fn write_backup_on(
 /// When the file is unreadable, no backup, too new, damaged or truncated, or the key does not open it.
 pub fn read_backup(file: &Path, key: &BackupKey) -> Result<(BackupHead, BackupContents, BackupSections), Error> {
     let failed = |source| Error::file("read", file, source);
-    let (mut opened, mut bytes) = (std::fs::File::open(file).map_err(failed)?, Vec::new());
+    let mut opened = std::fs::File::open(file).map_err(failed)?;
+    let mut bytes = Vec::new();
     (&mut opened).take(HEAD_BYTES_MAX as u64).read_to_end(&mut bytes).map_err(failed)?;
     let unusable = || Error::new(ErrorKind::Corrupt, format!("{} cannot be used", file.display()));
     let (head, head_bytes, rest) =
@@ -401,7 +403,9 @@ impl BackupSections {
         {
             return Err(Unreadable::Longer(more));
         }
-        (self.plain, self.ends, self.number) = (plain.into(), ends, number + 1);
+        self.plain = plain.into();
+        self.ends = ends;
+        self.number = number + 1;
         Ok(())
     }
 }

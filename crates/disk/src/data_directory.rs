@@ -226,7 +226,8 @@ mod tests {
     #[test]
     fn what_is_written_is_read_again_with_the_keys_and_not_without() {
         let folder = tempfile::tempdir().unwrap();
-        let (data, keys) = (folder.path().join("data"), folder.path().join("keys"));
+        let data = folder.path().join("data");
+        let keys = folder.path().join("keys");
         let directory = DataDirectory::open(&data, Some(&keys)).unwrap();
         directory.write(MARK, b"secret").unwrap();
         let bytes = fs::read(data.join(MARK)).unwrap();
@@ -251,7 +252,8 @@ mod tests {
     #[test]
     fn deleting_the_data_deletes_its_keys_and_nothing_else() {
         let folder = tempfile::tempdir().unwrap();
-        let (data, keys) = (folder.path().join("data"), folder.path().join("keys"));
+        let data = folder.path().join("data");
+        let keys = folder.path().join("keys");
         let directory = DataDirectory::open(&data, Some(&keys)).unwrap();
         let error = delete_data(&data).unwrap_err();
         assert!(error.to_string().ends_with("it is not a cluster's data directory"), "{error}");

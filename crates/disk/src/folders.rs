@@ -96,7 +96,8 @@ mod tests {
     #[test]
     fn removing_a_deep_tree_takes_little_stack() {
         let place = tempfile::tempdir().unwrap();
-        let (top, outer) = (place.path().join("top"), place.path().join("outer"));
+        let top = place.path().join("top");
+        let outer = place.path().join("outer");
         fs::create_dir(&top).unwrap();
         for _ in 0..2_000 {
             fs::create_dir(&outer).unwrap();

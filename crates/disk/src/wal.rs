@@ -149,9 +149,14 @@ impl Wal {
         told: impl Fn(Event) + Clone + Send + 'static,
         timed: impl Fn(Timed) + Clone + Send + 'static,
     ) -> Result<Self, Error> {
-        let ((batches, to_write), (snapshots, to_save)) = (channel(), channel());
-        let (writer, saver, saved) = (directory.clone(), directory.clone(), told.clone());
-        let (ended, also_ended, also_timed) = (told.clone(), told.clone(), timed.clone());
+        let (batches, to_write) = channel();
+        let (snapshots, to_save) = channel();
+        let writer = directory.clone();
+        let saver = directory.clone();
+        let saved = told.clone();
+        let ended = told.clone();
+        let also_ended = told.clone();
+        let also_timed = timed.clone();
         let writer = thread("coracle-wal", ended, move || run(&writer, &mut log, &to_write, &timed, &told))?;
         let saver = thread("coracle-snapshots", also_ended, move || save(&saver, &to_save, &also_timed, &saved))?;
         Ok(Self { directory, batches, snapshots, threads: [writer, saver] })
@@ -204,7 +209,8 @@ fn thread(
 ///
 /// When another process has it, or the folder cannot be written.
 pub fn lock(directory: &DataDirectory) -> Result<LogFile, Error> {
-    let (files, path) = (directory.files(), directory.log_path());
+    let files = directory.files();
+    let path = directory.log_path();
     make_folders(&**files, folder_of(&path)).map_err(|source| Error::file("open", &path, source))?;
     Ok(LogFile::new(files, &path, lock_at(&**files, &path)?))
 }
@@ -362,7 +368,8 @@ struct Writer<'a> {
 impl Writer<'_> {
     /// Commits batches until the queue closes. Batches that find no space wait for it, and Raft treats that as a hanging disk.
     fn write_all(&mut self, queue: &Receiver<(PersistId, WalBatch)>) -> io::Result<()> {
-        let (mut ids, mut batches) = (VecDeque::new(), Vec::new());
+        let mut ids = VecDeque::new();
+        let mut batches = Vec::new();
         let mut is_full = false;
         loop {
             let reserve = self.log.replenish()?;

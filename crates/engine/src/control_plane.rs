@@ -347,7 +347,8 @@ impl ControlPlane {
             Input::HandOver => self.step_raft(now, raft::Input::HandOver, out),
             Input::SnapshotFailed => self.snapshotting = false,
             Input::SnapshotUnreadable(index) if index == self.saved && !self.snapshotting => {
-                (self.saved, self.snapshot_wanted) = (0, true);
+                self.saved = 0;
+                self.snapshot_wanted = true;
             }
             Input::SnapshotUnreadable(_) => {}
             Input::SnapshotSaved { index, term } => {
@@ -424,7 +425,8 @@ impl ControlPlane {
             raft::Output::Membership { term, index, membership, .. } => {
                 self.applied = (index, term);
                 self.forwards.applied(index, term, &[]);
-                (self.next_look, self.fulfilled) = (now.mono, None);
+                self.next_look = now.mono;
+                self.fulfilled = None;
                 self.belongs(membership, out);
             }
             raft::Output::Dropped(id) => self.dropped(id, &ProposalOutcome::NotLeader, out),
@@ -451,7 +453,8 @@ impl ControlPlane {
     /// Steps down. Waiting transactions can be retried elsewhere, and the leader's state is dropped.
     fn follow(&mut self, out: &mut Vec<Output>) {
         self.leading = None;
-        (self.autopilot, self.fulfilled) = (Autopilot::default(), None);
+        self.autopilot = Autopilot::default();
+        self.fulfilled = None;
         if let Some(leader) = self.leader.take() {
             self.next_action = leader.next_action();
         }
@@ -569,7 +572,8 @@ impl ControlPlane {
         if let Some(pruning) = MemberRecord::prune(&self.view, self.membership()) {
             self.take(now, Input::Submit(OWN_PROPOSAL, pruning), out);
         }
-        let (records, status) = (MemberRecord::all(&self.view), self.raft.status());
+        let records = MemberRecord::all(&self.view);
+        let status = self.raft.status();
         let settings = self.view.typed::<SettingsObject>(&ClusterSettings::key());
         let silence = settings.map(|object| Duration::from_secs(object.spec.voter_silence_seconds));
         let silent_max = silence.unwrap_or(self.options.autopilot.silent_max);

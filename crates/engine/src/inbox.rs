@@ -56,7 +56,9 @@ mod tests {
 
     #[test]
     fn an_urgent_message_overtakes_a_backlog_without_starving_it() {
-        let (mut order, mut urgent, mut ordinary) = (InboxOrder::default(), "AB".chars(), "abcd".chars());
+        let mut order = InboxOrder::default();
+        let mut urgent = "AB".chars();
+        let mut ordinary = "abcd".chars();
         let pop = || order.next(|queue| if queue == Priority::Urgent { urgent.next() } else { ordinary.next() });
         assert_eq!(std::iter::from_fn(pop).collect::<String>(), "AaBbcd");
     }

@@ -230,7 +230,8 @@ impl Leader {
     /// Does a slice of the work and returns the requests that come of it.
     pub(crate) fn run(&mut self, view: &View, now: Now) -> Vec<(ActionId, Request)> {
         if self.registry_at != view.revision() {
-            (self.registry, self.registry_at) = (view.registry(), view.revision());
+            self.registry = view.registry();
+            self.registry_at = view.revision();
         }
         self.expire(now);
         self.more = false;
@@ -276,7 +277,8 @@ impl Leader {
         if self.more {
             return Some(Instant::ZERO);
         }
-        let (manager, scheduler) = (self.manager.next_wakeup(), self.scheduler.next_wakeup());
+        let manager = self.manager.next_wakeup();
+        let scheduler = self.scheduler.next_wakeup();
         [manager, scheduler, self.series.next_wakeup(), given_up].into_iter().flatten().min()
     }
 
@@ -296,7 +298,8 @@ impl Leader {
                     victims.iter().filter_map(|v| Some(status(&v.pod, Decision::victim_patch(view, v, now)?)));
                 actions.extend(patches);
                 actions.extend(victims.iter().map(|victim| {
-                    let (key, uid) = (victim.pod.clone(), Some(victim.uid.clone()));
+                    let key = victim.pod.clone();
+                    let uid = Some(victim.uid.clone());
                     Action::Delete { key, uid, revision: None, propagation: None, grace_period: None }
                         .after([victim.pod.clone()])
                 }));
@@ -345,7 +348,8 @@ impl Leader {
                 }
                 return;
             };
-            let (user, decided) = (flight.user, flight.begun);
+            let user = flight.user;
+            let decided = flight.begun;
             if let Action::Event(record) = &action {
                 flight.execution.answered(index, Ok(()));
                 self.record(user, record, decided, now);

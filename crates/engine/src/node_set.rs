@@ -222,7 +222,8 @@ impl NodeSet {
 
     fn join(&mut self, agent: NodeAgent, fake: Option<FakeNode>) -> Arc<str> {
         let name: Arc<str> = agent.config().name.as_str().into();
-        let (addresses, events) = (BTreeSet::new(), EventQueue::default());
+        let addresses = BTreeSet::new();
+        let events = EventQueue::default();
         let node = Node { name: Arc::clone(&name), agent, fake, addresses, events, due: None };
         self.nodes.insert(Arc::clone(&name), Box::new(node));
         self.step_agent(&name, Input::Tick);
@@ -314,7 +315,8 @@ impl NodeSet {
     }
 
     fn tick(&mut self) {
-        (self.turns, self.adoption.starts) = (0, 0);
+        self.turns = 0;
+        self.adoption.starts = 0;
         // Wakes each agent once. An agent that is due again waits until other inputs have had their turn.
         let due: Vec<Arc<str>> = std::iter::from_fn(|| self.timers.pop(self.now.mono)).collect();
         for name in due {

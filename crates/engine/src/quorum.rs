@@ -66,11 +66,13 @@ impl QuorumMonitor {
         voters: &[MemberId],
     ) -> Option<Vec<MemberId>> {
         if self.leader != leader || self.voters != voters {
-            (self.leader, self.voters) = (leader, voters.to_vec());
+            self.leader = leader;
+            self.voters = voters.to_vec();
             self.due = (leader != Some(me) && voters.iter().any(|voter| *voter != me)).then_some(now);
             // A request that follows the new leader's first state must not meet the old verdict.
             if leader.is_some() || self.due.is_none() {
-                (self.failed, self.loss) = (0, None);
+                self.failed = 0;
+                self.loss = None;
             }
         }
         self.due.filter(|due| *due <= now)?;

@@ -25,7 +25,8 @@ impl Reserve {
         if self == Self::WHOLE {
             return true;
         }
-        let (mut has_essential, mut bytes) = (false, 0);
+        let mut has_essential = false;
+        let mut bytes = 0;
         for write in &transaction.writes {
             match write {
                 _ if is_essential(view, write) => has_essential = true,
@@ -49,7 +50,8 @@ fn is_essential(view: &View, write: &Write) -> bool {
     let Ok(new) = old.updated(old.revision(), body.clone(), attributes.clone()) else { return false };
     // A namespace's admin can write no status, and so cannot use up the reserve by repeating such a write.
     let changes = |field: &str| old.value(None)[field] != new.value(None)[field];
-    let (before, after) = (old.metadata(), new.metadata());
+    let before = old.metadata();
+    let after = new.metadata();
     if key.resource == JOBS && changes("status") {
         // A Job counts its pods before they lose their finalizer.
         return true;

@@ -98,7 +98,8 @@ pub fn items_of(view: &View) -> Vec<Item> {
 
 /// The changes that a batch makes to a worker's view, for [`coracle_store::Store::mirror`]. `is_whole`: the batch is a stream's first.
 pub fn changes_of(view: &View, items: Vec<Item>, is_whole: bool) -> Vec<(ObjectKey, Option<Arc<Object>>)> {
-    let (mut gone, mut new) = (std::collections::BTreeSet::new(), Vec::new());
+    let mut gone = std::collections::BTreeSet::new();
+    let mut new = Vec::new();
     for resource in view.resources().iter().filter(|_| is_whole) {
         gone.extend(view.list(resource, None).map(|object| object.key().clone()));
     }
@@ -114,7 +115,8 @@ pub fn changes_of(view: &View, items: Vec<Item>, is_whole: bool) -> Vec<(ObjectK
         let Ok(object) = object.inspect_err(|error| tracing::error!(%error, "a received object is damaged")) else {
             continue;
         };
-        let (key, old) = (object.key().clone(), view.object(object.key()));
+        let key = object.key().clone();
+        let old = view.object(object.key());
         // A batch may skip the deletion of a pod whose successor has the same name, and the node must see that deletion.
         if old.is_some_and(|old| old.metadata().uid != object.metadata().uid) {
             gone.insert(key.clone());

@@ -147,7 +147,8 @@ pub(crate) fn has_wasm_extension(path: &Path) -> bool {
 /// Opens a module or a component. The error continues a sentence about the file.
 pub(crate) fn open_program(path: &Path) -> Result<File, String> {
     let open = || File::open(path).map_err(|error| format!("cannot be read: {error}"));
-    let (mut file, mut head) = (open()?, [0; 8]);
+    let mut file = open()?;
+    let mut head = [0; 8];
     if file.read_exact(&mut head).is_err() || !head.starts_with(b"\0asm") {
         return Err("does not begin as a WebAssembly module or component does".to_owned());
     }
@@ -178,7 +179,9 @@ fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
         let kept = path.components().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
         kept.rev().map(|part| part.as_os_str().to_owned()).collect()
     };
-    let (mut left, mut here, mut links) = (names(path), PathBuf::new(), 0);
+    let mut left = names(path);
+    let mut here = PathBuf::new();
+    let mut links = 0;
     while let Some(name) = left.pop() {
         coracle_os::names::check(&name).ok()?;
         if name == ".." {
@@ -201,10 +204,12 @@ fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
 
 /// Gives each link the direct, relative path to its end, and removes the links without an end. Returns all that is no folder, with its size.
 fn confine_links(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
-    let (mut found, mut folders) = (Vec::new(), vec![PathBuf::new()]);
+    let mut found = Vec::new();
+    let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(top.join(&folder))?.collect::<io::Result<Vec<_>>>()? {
-            let (path, metadata) = (folder.join(entry.file_name()), entry.metadata()?);
+            let path = folder.join(entry.file_name());
+            let metadata = entry.metadata()?;
             if metadata.is_dir() {
                 folders.push(path);
                 continue;
@@ -268,7 +273,8 @@ mod tests {
 
     #[test]
     fn a_program_is_looked_for_in_the_path_then_the_working_directory_and_then_the_root() {
-        let (tree, all) = (tempfile::tempdir().unwrap(), ["bin/a", "app/a", "app/b", "b", "c"].map(Path::new));
+        let tree = tempfile::tempdir().unwrap();
+        let all = ["bin/a", "app/a", "app/b", "b", "c"].map(Path::new);
         let found = |name| find(tree.path(), name, "/app", &["PATH=/sbin:/bin".into()], |path| all.contains(&path));
         for (name, wanted) in
             [("a", "bin/a"), ("./a", "app/a"), ("b", "app/b"), ("/b", "b"), ("c", "c"), ("../../b", "b")]

@@ -51,7 +51,8 @@ impl Inspection {
 ///
 /// The sentence says where it is malformed.
 pub fn inspect(binary: &[u8]) -> Result<Inspection, String> {
-    let (mut exports, mut imports) = (BTreeSet::new(), BTreeSet::new());
+    let mut exports = BTreeSet::new();
+    let mut imports = BTreeSet::new();
     let mut component = false;
     let mut depth = 0_u32;
     let failed = |error: wasmparser::BinaryReaderError| format!("it is malformed: {error}");

@@ -183,7 +183,8 @@ impl Bucket {
     }
 
     fn values(&self, view: &View, keys: &[String]) -> Result<KeyValueAnswer, KeyValueError> {
-        let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        let mut values = Vec::with_capacity(keys.len());
+        let mut bytes = 0;
         for key in keys {
             let value = view.object(&self.row(key)).map(|row| value_of(row)).transpose()?;
             bytes += value.as_ref().map_or(0, Bytes::len);

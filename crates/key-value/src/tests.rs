@@ -81,7 +81,9 @@ impl World {
 
     /// All keys, page by page, and how many pages there were.
     fn keys(&mut self) -> (Vec<String>, usize) {
-        let (mut all, mut after, mut pages) = (Vec::new(), None, 0);
+        let mut all = Vec::new();
+        let mut after = None;
+        let mut pages = 0;
         loop {
             let Ok(KeyValueAnswer::Keys { keys, next }) = self.call(&KeyValueCall::Keys { after }) else {
                 panic!("keys are answered")
@@ -289,8 +291,8 @@ fn a_workload_under_the_default_account_has_a_scope_of_its_own_unless_its_pod_na
         ("till", json!([]), Some("carts"), "carts"),
     ] {
         let key = ObjectKey::new(PODS, "shop", "p");
-        let (labels, annotations) =
-            (json!({"pod-template-hash": "5d4"}), json!({"coracle.dev/key-value-scope": chosen}));
+        let labels = json!({"pod-template-hash": "5d4"});
+        let annotations = json!({"coracle.dev/key-value-scope": chosen});
         let pod =
             json!({"metadata": {"uid": "p", "labels": labels, "annotations": annotations, "ownerReferences": owners}});
         world.apply(put(key.clone(), pod, &[("spec.serviceAccountName", account)])).unwrap();

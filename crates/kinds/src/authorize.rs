@@ -142,7 +142,8 @@ impl Access<'_> {
 
     /// The rules that a user has in a namespace (or for the cluster, where it is empty), and which could not be found.
     pub fn rules_for(self, user: &UserInfo, namespace: &str) -> (Vec<PolicyRule>, Vec<String>) {
-        let (mut rules, mut errors) = (Vec::new(), Vec::new());
+        let mut rules = Vec::new();
+        let mut errors = Vec::new();
         for grant in self.index().grants(user, namespace) {
             match &grant.rules {
                 Ok(granted) => rules.extend(granted.iter().cloned()),

@@ -116,7 +116,8 @@ fn check_service(service: &Value, path: &FieldPath, causes: &mut Causes) {
     for why in port_number(port) {
         causes.invalid(&path.child("port"), port, format!("port is not valid: {why}"));
     }
-    let (stated, path) = (text(service, "path"), path.child("path"));
+    let stated = text(service, "path");
+    let path = path.child("path");
     if matches!(stated, "" | "/") {
         return;
     }

@@ -33,9 +33,11 @@ const BLOCKING: [&str; 5] =
 
 /// The rules of an item of `spec.versions`. They give each written object the attribute [`STAMP`] with the value `stamp`.
 pub fn rules(version: &Value, stamp: &str) -> Rules {
-    let (mut columns, mut cells) = (vec![table::NAME], Vec::new());
+    let mut columns = vec![table::NAME];
+    let mut cells = Vec::new();
     for column in items(version, "additionalPrinterColumns") {
-        let (path, own) = (text(column, "jsonPath"), |field| text(column, field).to_owned());
+        let path = text(column, "jsonPath");
+        let own = |field| text(column, field).to_owned();
         let described = format!("Custom resource definition column (in JSONPath format): {path}");
         cells.push((JsonPath::parse(path), own("type")));
         columns.push(Column {

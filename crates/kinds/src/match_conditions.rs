@@ -40,13 +40,15 @@ impl Conditions {
         }
         let mut names = BTreeSet::new();
         for (index, condition) in list.iter().enumerate() {
-            let (source, at) = (text(condition, "expression").trim(), path.index(index).child("expression"));
+            let source = text(condition, "expression").trim();
+            let at = path.index(index).child("expression");
             if source.is_empty() {
                 causes.required(&at, "");
             } else if let Err(why) = compile(env, source) {
                 causes.invalid(&at, source, why);
             }
-            let (name, at) = (text(condition, "name"), path.index(index).child("name"));
+            let name = text(condition, "name");
+            let at = path.index(index).child("name");
             if name.is_empty() {
                 causes.required(&at, "");
                 continue;
@@ -69,7 +71,8 @@ impl Conditions {
 
     /// The same, and subtracts the cost from `budget`.
     pub fn hold_within(&self, variables: &Admission<'_>, budget: &mut u64) -> Result<bool, String> {
-        let (inputs, mut errors) = (variables.inputs(), Vec::new());
+        let inputs = variables.inputs();
+        let mut errors = Vec::new();
         for (source, program) in &self.0 {
             match program.as_ref().map(|program| program.eval(&inputs, budget)) {
                 Ok(Ok(Value::Bool(false))) => return Ok(false),

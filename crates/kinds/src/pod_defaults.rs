@@ -273,7 +273,8 @@ mod tests {
     #[test]
     fn limits_become_requests_of_a_pod_but_not_of_a_template() {
         let spec = json!({"containers": [{"name": "a", "image": "b", "resources": {"limits": {"cpu": "1"}}}]});
-        let (mut pod, mut template) = (spec.clone(), spec);
+        let mut pod = spec.clone();
+        let mut template = spec;
         default_pod_spec(&mut pod);
         default_spec(&mut template);
         assert_eq!(pod["containers"][0]["resources"]["requests"], json!({"cpu": "1"}));

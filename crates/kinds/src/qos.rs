@@ -14,7 +14,8 @@ use crate::validation::resources::{quantity, quantity_text};
 
 /// `Guaranteed`, `Burstable` or `BestEffort`; only processor and memory count.
 pub(crate) fn class_of(spec: &Value) -> &'static str {
-    let (mut requests, mut limits) = (Amounts::new(), Amounts::new());
+    let mut requests = Amounts::new();
+    let mut limits = Amounts::new();
     let mut all_limited = true;
     let whole = &spec["resources"];
     let lists: Vec<&Value> = if has_any(whole) {

@@ -110,7 +110,8 @@ mod tests {
 
     #[tokio::test]
     async fn each_way_ends_by_itself_and_what_pours_arrives_whole() {
-        let ((mut client, near), (far, mut server)) = (duplex(1 << 20), duplex(1 << 20));
+        let (mut client, near) = duplex(1 << 20);
+        let (far, mut server) = duplex(1 << 20);
         let carrying = tokio::spawn(both_ways(near, far));
         let sent: Vec<u8> = (0..3 << 20).map(|number: u32| number.to_le_bytes()[1]).collect();
         let pouring = {

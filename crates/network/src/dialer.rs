@@ -170,7 +170,8 @@ pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: P
     let view = plane.view();
     let end = end_at(plane, &view, from);
     let service = |service, via| {
-        let (from, peer) = (end.clone(), from.to_string());
+        let peer = from.to_string();
+        let from = end.clone();
         Meant::Service(ServicePort { service, port: to.port(), protocol, peer, via, from })
     };
     // One member routes the containers of all nodes on its machine.
@@ -207,7 +208,8 @@ pub fn dial_from_pod<'a>(
         let port = to.port;
         let end = End::Pod(from.clone());
         let service_via = |service, via| {
-            let (from, peer) = (end.clone(), from.to_string());
+            let peer = from.to_string();
+            let from = end.clone();
             ServicePort { service, port, protocol: Protocol::Tcp, peer, via, from }
         };
         let service = |service| service_via(service, Via::Inside(node_of(&view, from)));
@@ -285,7 +287,8 @@ fn service_stream(
 ) -> ByteStream {
     let plane = Arc::downgrade(plane);
     let redial = move || {
-        let (plane, to) = (plane.upgrade(), to());
+        let plane = plane.upgrade();
+        let to = to();
         let dialing = async move {
             let plane = plane.ok_or_else(|| OpenError("the cluster has stopped".into()))?;
             connect(&plane, &to).await
@@ -436,7 +439,8 @@ impl<'a> Attempts<'a> {
 
     /// The next endpoint that policies allow. After the last one it waits for new ones.
     async fn next(&mut self) -> Result<Endpoint, OpenError> {
-        let (plane, to) = (self.plane, self.to);
+        let plane = self.plane;
+        let to = self.to;
         loop {
             for endpoint in self.untried.by_ref() {
                 match permit_endpoint(plane, &to.from, &endpoint, Protocol::Tcp) {
@@ -460,7 +464,9 @@ impl<'a> Attempts<'a> {
                 }
             }
             let (candidates, seen) = candidates(plane, &mut self.hold, to).await?;
-            (self.affinity, self.seen, self.is_denied) = (candidates.affinity, Some(seen), true);
+            self.affinity = candidates.affinity;
+            self.seen = Some(seen);
+            self.is_denied = true;
             let mut order = plane.turns.order(to, candidates, Instant::now());
             // A machine that does not answer costs a client seconds: it comes last, for as long as its pods count as ready.
             order.sort_by_cached_key(|one| one.pod.as_ref().is_some_and(|(node, _)| plane.pods.is_silent(node)));
@@ -553,7 +559,8 @@ async fn dial_address(
     protocol: Protocol,
     source: Option<SocketAddr>,
 ) -> Result<ByteStream, OpenError> {
-    let (address, port) = (to.ip(), to.port());
+    let address = to.ip();
+    let port = to.port();
     if let Some((node, pod)) = plane.pods.pod_at(address) {
         permit(plane, from, &End::Pod(pod.clone()), port, protocol)?;
         return dial_pod(plane, &PodPort::of(node, pod, port, protocol).from(source)).await;

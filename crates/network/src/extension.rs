@@ -233,7 +233,8 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
         Endpoint::Host { host, port } => return dialer::dial_host(plane, host, *port).await.map_err(|error| error.0),
         Endpoint::Service { namespace, name, port } => (ObjectKey::new(SERVICES, namespace, name), *port),
     };
-    let (view, name) = (plane.view(), service.name.clone());
+    let view = plane.view();
+    let name = service.name.clone();
     if view.object(&service).is_none() {
         return Err(format!("service {name:?} not found"));
     }

@@ -93,7 +93,8 @@ async fn handshake(config: TlsClient, host: &str, stream: ByteStream) -> Result<
 /// The TLS settings of a pod. The error names the annotation and the object at fault.
 fn config(view: &View, pod: &Uid) -> Result<TlsClient, String> {
     let pod = view.by_uid(pod).ok_or("the pod is deleted")?;
-    let (namespace, pod) = (&pod.key().namespace, pod.value(None));
+    let namespace = &pod.key().namespace;
+    let pod = pod.value(None);
     let annotation = |name: &str| pod["metadata"]["annotations"][name].as_str();
     let read = |key: &ObjectKey| {
         let bundle = field(&*object(view, key)?, key, "ca.crt")?;

@@ -102,7 +102,8 @@ struct HostNetwork {
 
 impl HostNetwork {
     async fn run(&mut self) {
-        let (shutdown, privileged) = (self.plane.shutdown.clone(), Arc::clone(&self.privileged));
+        let shutdown = self.plane.shutdown.clone();
+        let privileged = Arc::clone(&self.privileged);
         let mut conditions = privileged.condition.subscribe();
         conditions.mark_changed();
         let _holder = loop {
@@ -156,7 +157,8 @@ impl HostNetwork {
         let ports = sockets.ports().map_err(failed)?;
         let closed = self.plane.shutdown.child_token();
         let _guard = closed.clone().drop_guard();
-        let (plane, handshakes) = (Arc::clone(&self.plane), Arc::default());
+        let plane = Arc::clone(&self.plane);
+        let handshakes = Arc::default();
         tokio::spawn(sockets.serve(plane, Arc::clone(&self.privileged), Arc::clone(&handshakes), closed.clone()));
         let kept = self.keep(ports, &handshakes, &closed).await;
         for order in ranges(&self.plane).into_iter().map(Order::RemoveRoute).chain([Order::Remove]) {
@@ -178,7 +180,8 @@ impl HostNetwork {
         let mut views = self.plane.views.clone();
         let mut applied: Option<(Plan, String)> = None;
         let mut verdicts: Option<JoinHandle<()>> = None;
-        let (mut queues, mut check) = (Ok(()), Instant::now());
+        let mut queues = Ok(());
+        let mut check = Instant::now();
         loop {
             let view = views.borrow_and_update().clone();
             let seen = changes(&view);
@@ -320,7 +323,8 @@ fn plan(plane: &DataPlane, view: &View, [tcp, udp, closed]: [u16; 3], known: &Kn
     let bridges = bridges(view, &plane.node);
     let datagrams = known.iter().map(|(at, (port, _))| (*at, *port)).collect();
     let rules = policy_rules::of(view, &bridges);
-    let (cluster, external) = (ranges(plane), external(plane, view));
+    let cluster = ranges(plane);
+    let external = external(plane, view);
     Plan { cluster, external, bridges, neighbours: Vec::new(), rules, tcp, closed, udp, datagrams }
 }
 

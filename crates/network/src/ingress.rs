@@ -127,7 +127,8 @@ struct Ingresses {
 impl Ingresses {
     async fn run(mut self) {
         let plane = Arc::clone(&self.shared.proxy.plane);
-        let (mut views, mut leads) = (plane.views.clone(), plane.leads.clone());
+        let mut views = plane.views.clone();
+        let mut leads = plane.leads.clone();
         loop {
             let view = views.borrow_and_update().clone();
             let seen = changes(&view);
@@ -162,7 +163,8 @@ impl Ingresses {
         self.unreadable.extend(wrong);
         routes.blame(view, &self.unreadable, self.options.https.is_some());
         let is_wanted = !routes.ingresses.is_empty() && (is_leader || self.opens == Opens::Always);
-        let (faults, ingresses) = (routes.faults.clone(), routes.ingresses.clone());
+        let faults = routes.faults.clone();
+        let ingresses = routes.ingresses.clone();
         *self.shared.routes.write().expect("nothing panics while it holds the lock") = Arc::new(routes);
         if is_wanted {
             self.open(view, &ingresses, is_leader).await;

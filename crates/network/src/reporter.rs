@@ -21,7 +21,8 @@ pub struct Reporter {
 impl Reporter {
     /// A reporter by the name that its events show.
     pub fn new(plane: &Arc<DataPlane>, component: &'static str) -> Self {
-        let (plane, rng) = (Arc::clone(plane), plane.api.fork_rng());
+        let rng = plane.api.fork_rng();
+        let plane = Arc::clone(plane);
         Self { plane, component, recorder: EventRecorder::default(), rng }
     }
 
@@ -29,7 +30,8 @@ impl Reporter {
     pub async fn report(&mut self, record: &EventRecord) {
         let now = self.plane.api.now();
         let write = self.recorder.record(self.component, None, record, now, &mut self.rng);
-        let (events, user) = (&EVENTS.resource, UserInfo::controller(self.component));
+        let events = &EVENTS.resource;
+        let user = UserInfo::controller(self.component);
         let request = match write {
             Some(EventWrite::Create { namespace, object }) => {
                 Request::new(Method::Post, format!("/api/v1/namespaces/{namespace}/{events}"), user).json(object)

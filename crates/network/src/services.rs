@@ -205,7 +205,8 @@ impl Ports {
 
     /// Says once that a port cannot be had.
     async fn failed(&mut self, view: &View, door: Door, behind: &Behind, error: &std::io::Error) {
-        let (service, name) = (&behind.service, behind.purpose.name());
+        let service = &behind.service;
+        let name = behind.purpose.name();
         tracing::warn!(%service, address = %SocketAddr::new(door.address, door.port), %error, "cannot open a {name}");
         let reason = match behind.purpose {
             Purpose::NodePort => "FailedToOpenNodePort",

@@ -73,7 +73,8 @@ pub struct Workload {
 impl Traffic {
     /// Counts a connection of a pod, or of another client. It is open until the result is dropped.
     pub(crate) fn begin(self: &Arc<Self>, view: &View, service: &ObjectKey, pod: Option<&Uid>) -> Open {
-        let (now, caller) = (Instant::now(), pod.and_then(|pod| workload_of(view, pod)));
+        let now = Instant::now();
+        let caller = pod.and_then(|pod| workload_of(view, pod));
         let mut services = self.lock();
         if !services.contains_key(service) && services.len() >= view.count(&SERVICES, None) + DELETED_MAX {
             services.retain(|key, counters| counters.open > 0 || view.object(key).is_some());

@@ -75,8 +75,10 @@ impl Ledger {
         let requests = requests(wanted.spec());
         for resource in pod::RESIZABLE {
             let of = |amounts: &Amounts| amounts.get(resource).copied().unwrap_or_default();
-            let (requested, held) = (of(&requests), self.pods.get(&wanted.uid).map_or(0, of));
-            let (used, capacity) = (of(&self.used).saturating_sub(held), capacity(config, resource));
+            let requested = of(&requests);
+            let held = self.pods.get(&wanted.uid).map_or(0, of);
+            let used = of(&self.used).saturating_sub(held);
+            let capacity = capacity(config, resource);
             if requested > held && requested > capacity.saturating_sub(used) {
                 let reason = if requested > capacity { INFEASIBLE } else { "Deferred" };
                 return Err(Rejection { reason, ..insufficient(resource, requested, used, capacity) });
@@ -103,7 +105,8 @@ pub(crate) fn check(
             message: format!("forbidden sysctl: {name:?} not allowlisted"),
         });
     }
-    let (used, pods) = (&others.used, others.pods.len() as i64);
+    let used = &others.used;
+    let pods = others.pods.len() as i64;
     let limit = i64::from(config.capacity.pods);
     if pods >= limit {
         return Err(insufficient("pods", 1, pods, limit));
@@ -111,7 +114,8 @@ pub(crate) fn check(
     let managed = |resource: &str| !is_extended(resource) || config.extended.contains_key(resource);
     let requests = requests(spec).into_iter().filter(|(resource, requested)| *requested > 0 && managed(resource));
     for (resource, requested) in requests {
-        let (used, capacity) = (used.get(&resource).copied().unwrap_or_default(), capacity(config, &resource));
+        let used = used.get(&resource).copied().unwrap_or_default();
+        let capacity = capacity(config, &resource);
         if requested > capacity.saturating_sub(used) {
             return Err(insufficient(&resource, requested, used, capacity));
         }

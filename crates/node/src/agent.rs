@@ -149,7 +149,8 @@ impl NodeAgent {
             for kept in containers
                 .filter(|kept| kept.name == id.container && kept.instance == Some(0) && kept.terminated.is_none())
             {
-                (kept.instance, kept.runtime_id) = (None, None);
+                kept.instance = None;
+                kept.runtime_id = None;
             }
         }
         Some(checkpoint)

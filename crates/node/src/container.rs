@@ -647,7 +647,8 @@ impl Container {
     }
 
     fn say_back_off(&mut self, pod: &PodView, context: &mut Context<'_>) {
-        let (name, full_name) = (self.name(), pod.full_name());
+        let name = self.name();
+        let full_name = pod.full_name();
         let namespace = match pod.namespace() {
             "default" => String::new(),
             namespace => format!(" -n {namespace}"),

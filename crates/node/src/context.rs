@@ -96,7 +96,8 @@ impl Context<'_> {
         }
         let id = PullId(self.shared.next_pull);
         self.shared.next_pull += 1;
-        let (image, logins) = (image.to_owned(), logins.to_vec());
+        let image = image.to_owned();
+        let logins = logins.to_vec();
         let pods = BTreeSet::from([pod.clone()]);
         let pull = Pull { image: image.clone(), policy, logins: logins.clone(), runtime, fetching: false, pods };
         self.shared.pulls.insert(id, pull);

@@ -118,11 +118,10 @@ struct Container {
 
 impl Container {
     fn new(spec: &ContainerSpec, now: Now) -> Result<Self, String> {
-        let (pretends, load) = (
-            Box::new(annotations::script(spec.course, &spec.pod.annotations)?),
-            annotations::load(&spec.pod.annotations)?,
-        );
-        let (image, env) = (spec.image.clone(), spec.env.clone());
+        let pretends = Box::new(annotations::script(spec.course, &spec.pod.annotations)?);
+        let load = annotations::load(&spec.pod.annotations)?;
+        let image = spec.image.clone();
+        let env = spec.env.clone();
         let load = load.map(|load| (load, now));
         Ok(Self { image, env, pretends, load, used_nanos: 0, started: None, ran_before: Duration::ZERO, exit: None })
     }

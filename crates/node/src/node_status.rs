@@ -199,7 +199,8 @@ impl NodeReport {
 
     /// Publishes the interfaces that the runtime's images import.
     pub(crate) fn image_imports(&mut self, imports: &ImageImports, context: &mut Context<'_>) {
-        let (annotations, value) = (&mut context.shared.config.annotations, interfaces::annotation(imports));
+        let annotations = &mut context.shared.config.annotations;
+        let value = interfaces::annotation(imports);
         self.has_new_metadata |= annotations.remove(IMAGE_IMPORTS) != value;
         annotations.extend(value.map(|value| (IMAGE_IMPORTS.to_owned(), value)));
     }
@@ -388,7 +389,8 @@ impl NodeReport {
         let same = is(READY, if ready { "True" } else { "False" });
         let unhealthy = |unhealthy| is(CONTAINER_RUNTIME_UNHEALTHY, if unhealthy { "True" } else { "False" });
         let runtimes = self.runtimes.is_empty() || unhealthy(self.runtimes.values().any(Result::is_err));
-        let (capacity, allocatable) = (status.capacity().json(), status.allocatable().json());
+        let capacity = status.capacity().json();
+        let allocatable = status.allocatable().json();
         let names = [capacity, allocatable].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
         let differing = names.filter(|name| is_extended(name) && capacity[*name] != allocatable[*name]);
         self.advertised = differing.map(|name| (name.clone(), capacity[name].clone())).collect();

@@ -228,7 +228,8 @@ impl PodWorker {
             let found = found.filter(|found| Some(found.id.instance) >= newest.instance);
             if let Some(found) = found.filter(|found| Some(found.id.instance) > newest.instance) {
                 newest.instance = Some(found.id.instance);
-                (newest.started, newest.ready) = (false, false);
+                newest.started = false;
+                newest.ready = false;
                 newest.last_termination = newest.terminated.take().or(newest.last_termination);
             }
             container.restore(newest, found, &pod, context);

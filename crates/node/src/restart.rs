@@ -151,7 +151,8 @@ impl RestartRules {
 
 /// A duration as Go prints it: `10s`, `1m20s`, `5m0s`, `1.5s`, `250ms`.
 pub(crate) fn go_duration(duration: Duration) -> String {
-    let (seconds, nanos) = (duration.as_secs(), duration.subsec_nanos());
+    let seconds = duration.as_secs();
+    let nanos = duration.subsec_nanos();
     if seconds == 0 && nanos < 1_000_000 {
         return if nanos == 0 { "0s".into() } else { format!("{}µs", fraction(u64::from(nanos), 1000)) };
     }

@@ -69,7 +69,9 @@ impl StatusParts<'_> {
         if !self.initialized {
             return "Pending";
         }
-        let (mut waits, mut runs, mut stopped) = (false, false, false);
+        let mut waits = false;
+        let mut runs = false;
+        let mut stopped = false;
         for container in mains() {
             if container.step == Step::Running {
                 runs = true;
@@ -360,7 +362,8 @@ impl Condition {
 
         let known = kinds.into_iter().chain(RESIZE_CONDITIONS).chain([ALL_RESTARTING]).filter_map(|kind| {
             let condition = status.conditions().of_type(kind);
-            let (since, holds) = (condition.last_transition_time()?, condition.is_true());
+            let since = condition.last_transition_time()?;
+            let holds = condition.is_true();
             let explained = !condition.reason().is_empty() || !condition.message().is_empty();
             Some(Self { kind, holds, reason: "", message: String::new(), since, explained })
         });

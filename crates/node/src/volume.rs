@@ -57,7 +57,8 @@ pub(crate) fn contents(
             source.size_limit().and_then(|limit| u64::try_from(limit.units()).ok()).filter(|limit| *limit > 0);
         return Ok(VolumeSource::EmptyDir { size_limit, in_memory: source.medium() == "Memory" });
     } else if let Some(source) = volume.host_path().present().filter(|_| host_paths) {
-        let (path, expects) = (source.path().into(), source.r#type().unwrap_or_default().into());
+        let path = source.path().into();
+        let expects = source.r#type().unwrap_or_default().into();
         return Ok(VolumeSource::HostPath {
             path,
             expects,

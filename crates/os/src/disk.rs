@@ -38,8 +38,10 @@ pub fn space(folder: &Path) -> io::Result<Space> {
 #[expect(unsafe_code, reason = "the standard library does not measure file systems")]
 pub fn space(folder: &Path) -> io::Result<Space> {
     // The name of a network share must end with a separator.
-    let (name, mut bytes) = (win32::wide(folder.join("")), Amount::default());
-    let (available, capacity) = (&raw mut bytes.available, &raw mut bytes.capacity);
+    let name = win32::wide(folder.join(""));
+    let mut bytes = Amount::default();
+    let available = &raw mut bytes.available;
+    let capacity = &raw mut bytes.capacity;
     // SAFETY: the name ends with a zero, two places take the answers, and the third is optional.
     win32::checked(unsafe {
         FileSystem::GetDiskFreeSpaceExW(name.as_ptr(), available, capacity, std::ptr::null_mut())

@@ -84,7 +84,8 @@ pub fn enable_escapes() -> bool {
     #[cfg(windows)]
     // SAFETY: the first call has a place for its answer, and both fail for a handle that is no console.
     unsafe {
-        let (output, mut mode) = (io::stdout().as_raw_handle(), 0);
+        let output = io::stdout().as_raw_handle();
+        let mut mode = 0;
         Console::GetConsoleMode(output, &raw mut mode) != 0
             && Console::SetConsoleMode(output, mode | Console::ENABLE_VIRTUAL_TERMINAL_PROCESSING) != 0
     }

@@ -62,7 +62,10 @@ pub(crate) async fn probe(connect: &impl Connect, address: IpAddr, get: &Get<'_>
 
 /// The status of the last answer. A redirect to another host is such an answer.
 async fn follow(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Result<u16, Failed> {
-    let (mut port, mut path, mut https, mut headers) = (get.port, rooted(get.path), get.https, get.headers.to_vec());
+    let mut port = get.port;
+    let mut path = rooted(get.path);
+    let mut https = get.https;
+    let mut headers = get.headers.to_vec();
     for _ in 0..REQUESTS_MAX {
         let next = Get { host: get.host, port, path: &path, https, headers: &headers };
         let answer = ask(connect, address, &next).await?;
@@ -79,7 +82,8 @@ async fn follow(connect: &impl Connect, address: IpAddr, get: &Get<'_>) -> Resul
         }
         // Go's client keeps a custom `Host` only for a relative location.
         headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host") || Url::parse(&location).is_err());
-        (port, https) = (to.port_or_known_default().unwrap_or(port), to.scheme() == "https");
+        port = to.port_or_known_default().unwrap_or(port);
+        https = to.scheme() == "https";
         to[Position::BeforePath..Position::AfterQuery].clone_into(&mut path);
     }
     Err(Failed::Transport(format!("stopped after {REQUESTS_MAX} redirects")))

@@ -71,7 +71,8 @@ impl Log {
 
     /// The index before the longest tail that ends at `end` and has at most so many entries and bytes.
     pub(crate) fn before_tail(&self, end: u64, entries_max: u64, bytes_max: usize) -> u64 {
-        let (lowest, mut bytes) = (end.saturating_sub(entries_max), 0);
+        let lowest = end.saturating_sub(entries_max);
+        let mut bytes = 0;
         let tail = self.entries.iter().rev().skip_while(|entry| entry.index > end);
         let too_large = tail.take_while(|entry| entry.index > lowest).find(|entry| {
             bytes += entry.data.len();

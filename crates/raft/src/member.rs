@@ -287,7 +287,8 @@ impl Member {
 
     fn appended(&mut self, proposal: ProposalId) {
         let raft = &self.node.raft;
-        let (index, term) = (raft.raft_log.last_index(), raft.term);
+        let index = raft.raft_log.last_index();
+        let term = raft.term;
         self.proposals.insert((index, term), proposal);
         self.out.push(Output::Appended { proposal, term, index });
     }

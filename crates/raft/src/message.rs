@@ -242,7 +242,8 @@ impl EncodedSnapshot {
         let Self { mark, members: [voters, learners, voters_outgoing, learners_next], auto_leave, data } = self;
         let mut snapshot = Snapshot { data, ..Snapshot::default() };
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (mark.index, mark.term);
+        metadata.index = mark.index;
+        metadata.term = mark.term;
         let state = ConfState { voters, learners, voters_outgoing, learners_next, auto_leave, ..ConfState::default() };
         metadata.set_conf_state(state);
         snapshot
@@ -291,9 +292,18 @@ mod tests {
         snapshot.mut_metadata().set_conf_state(members);
         let mut m = eraftpb::Message::default();
         m.set_msg_type(kind);
-        (m.to, m.from, m.term, m.log_term, m.index) = (1, 2, 7, 6, 299);
-        (m.commit, m.commit_term, m.request_snapshot, m.reject_hint) = (298, 6, 5, 4);
-        (m.reject, m.deprecated_priority, m.priority) = (true, 1, -1);
+        m.to = 1;
+        m.from = 2;
+        m.term = 7;
+        m.log_term = 6;
+        m.index = 299;
+        m.commit = 298;
+        m.commit_term = 6;
+        m.request_snapshot = 5;
+        m.reject_hint = 4;
+        m.reject = true;
+        m.deprecated_priority = 1;
+        m.priority = -1;
         m.context = Bytes::from_static(b"read");
         m.set_entries(entries.into());
         m.set_snapshot(snapshot);

@@ -93,7 +93,8 @@ impl Reads {
     /// The reads that have waited too long, those among them that only wait for entries to be applied: where the disk hangs, none is.
     pub(crate) fn expired(&mut self, now: Instant) -> impl Iterator<Item = ReadId> {
         let late = |(_, (asked, _)): &(u64, Asked)| now.saturating_since(*asked) > READ_WAIT;
-        let (answered, waiting) = (self.answered.partition_point(late), self.waiting.partition_point(late));
+        let answered = self.answered.partition_point(late);
+        let waiting = self.waiting.partition_point(late);
         self.answered.drain(..answered).chain(self.waiting.drain(..waiting)).map(|(_, (_, read))| read)
     }
 }
@@ -104,7 +105,8 @@ mod tests {
 
     #[test]
     fn a_late_answer_serves_the_reads_before_its_round_and_no_others() {
-        let (mut reads, patience) = (Reads::new((1, 1)), Duration::from_millis(50));
+        let mut reads = Reads::new((1, 1));
+        let patience = Duration::from_millis(50);
         assert!(reads.push(ReadId(1), Instant::ZERO));
         let first = reads.due(Instant::ZERO, patience).unwrap();
         assert!(reads.push(ReadId(2), Instant::ZERO));

@@ -130,7 +130,8 @@ impl Restored {
     ///
     /// The first defect found.
     pub fn check(&self) -> Result<(), Unsound> {
-        let (mut last, mut term) = (self.base.index, self.base.term);
+        let mut last = self.base.index;
+        let mut term = self.base.term;
         for entry in &self.entries {
             if entry.index != last.saturating_add(1) {
                 return Err(Unsound::Gap { expected: last.saturating_add(1), found: entry.index });
@@ -138,7 +139,8 @@ impl Restored {
             if entry.term < term {
                 return Err(Unsound::Term(entry.index));
             }
-            (last, term) = (entry.index, entry.term);
+            last = entry.index;
+            term = entry.term;
         }
         if term > self.hard_state.term {
             return Err(Unsound::Term(last));

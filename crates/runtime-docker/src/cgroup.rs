@@ -77,7 +77,8 @@ impl PodCgroup {
     }
 
     fn write(&self, limits: SharedLimits) -> io::Result<()> {
-        let (memory, cpu) = (self.folder("memory"), self.folder("cpu"));
+        let memory = self.folder("memory");
+        let cpu = self.folder("cpu");
         fs::create_dir_all(&memory)?;
         fs::create_dir_all(&cpu)?;
         let quota = limits.cpu_millis.map(cpu_quota);

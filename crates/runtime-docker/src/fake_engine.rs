@@ -31,7 +31,8 @@ impl FakeEngine {
         let socket = folder.path().join("docker.sock");
         let listener = UnixListener::bind(&socket).unwrap();
         let asked = Arc::new(Mutex::new(Vec::new()));
-        let (heard, answers): (_, Arc<Answers>) = (Arc::clone(&asked), Arc::new(answers));
+        let heard = Arc::clone(&asked);
+        let answers: Arc<Answers> = Arc::new(answers);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 tokio::spawn(serve(client, Arc::clone(&heard), Arc::clone(&answers)));

@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn after_an_upgrade_the_helper_is_the_new_program() {
         let folder = tempfile::tempdir().unwrap();
-        let (program, running) = (folder.path().join("coracle"), folder.path().join("coracle (deleted)"));
+        let program = folder.path().join("coracle");
+        let running = folder.path().join("coracle (deleted)");
         assert_eq!(current(running.clone()), running, "there is no other");
         std::fs::write(&program, "").unwrap();
         assert_eq!(current(running), program);

@@ -201,7 +201,9 @@ pub(crate) async fn user(docker: &Docker, image: &str) -> Result<String, String>
 pub(crate) async fn list(docker: &Docker) -> Result<Vec<DockerImage>, String> {
     let found = docker.list_images(None::<ListImagesOptions>).await.map_err(|error| sentence(&error))?;
     let images = found.into_iter().flat_map(|image| {
-        let (id, size, created) = (image.id, u64::try_from(image.size).unwrap_or_default(), image.created);
+        let id = image.id;
+        let size = u64::try_from(image.size).unwrap_or_default();
+        let created = image.created;
         let names = image.repo_tags.into_iter().filter(|name| name != "<none>:<none>" && name != sandbox_image::NAME);
         names.map(move |name| DockerImage { name, id: id.clone(), size, created }).collect::<Vec<_>>()
     });

@@ -202,7 +202,8 @@ pub(crate) async fn make_for_group(
     };
     let user = nix::unistd::geteuid().as_raw();
     let name = format!("{FILES}/{}", name.to_string_lossy());
-    let (user, group) = (user.to_string(), group.to_string());
+    let user = user.to_string();
+    let group = group.to_string();
     let command = ["/usr/bin/install", "-d", "-o", &user, "-g", &group, "-m", mode, "--", &name];
     change(docker, cluster, parent, command.map(str::to_owned).into()).await
 }

@@ -75,7 +75,8 @@ pub(crate) async fn keep(
             let found = docker.inspect_volume(&memory.name).await.map_err(|error| sentence(&error))?;
             let folder = PathBuf::from(found.mountpoint);
             let looked = tokio::task::spawn_blocking(move || is_mounted(&folder).then_some(folder)).await;
-            (memory.folder, memory.has_parts) = (looked.unwrap_or_default(), has_parts);
+            memory.folder = looked.unwrap_or_default();
+            memory.has_parts = has_parts;
         }
     }
     Ok(kept)

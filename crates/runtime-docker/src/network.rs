@@ -43,7 +43,8 @@ pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(
         Ok(_) => Ok(()),
         Err(Error::DockerResponseServerError { message, .. }) if message.contains("overlaps") => {
             if !give_way(docker, options).await {
-                let (range, node) = (options.subnet().0, &options.node);
+                let range = options.subnet().0;
+                let node = &options.node;
                 return Err(match holder(docker, &range).await {
                     Some(holder) => format!(
                         "the range {range} of the node's pods is in use on this Engine by {holder}: stop that one, or delete the Node \

@@ -39,7 +39,8 @@ pub struct DockerOptions {
 impl DockerOptions {
     /// A node of a cluster, at the usual socket and with a temporary folder.
     pub fn new(cluster: impl Into<String>, node: impl Into<String>, pod_range: (Ipv4Addr, u8)) -> Self {
-        let (cluster, node) = (cluster.into(), node.into());
+        let cluster = cluster.into();
+        let node = node.into();
         Self { socket: DEFAULT_SOCKET.into(), cluster, node, pod_range, state_dir: None, connector: None }
     }
 

@@ -58,8 +58,11 @@ impl Owner {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('/').map(str::to_owned);
         let mut next = || parts.next();
-        let (machine, boot, namespace) = (next()?, next()?, next()?);
-        let (process, began) = (next()?.parse().ok()?, next()?.parse().ok()?);
+        let machine = next()?;
+        let boot = next()?;
+        let namespace = next()?;
+        let process = next()?.parse().ok()?;
+        let began = next()?.parse().ok()?;
         let is_whole = next().is_none() && !boot.is_empty() && !namespace.is_empty();
         is_whole.then_some(Self { machine, boot, namespace, process, began })
     }

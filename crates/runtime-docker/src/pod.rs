@@ -81,7 +81,8 @@ impl PodWorker {
         sandbox: Sandbox,
         queue: &mut mpsc::UnboundedReceiver<RuntimeCommand>,
     ) -> Option<RuntimeCommand> {
-        let (maker, wanted) = (Self::new(Arc::clone(&self.shared), self.uid.clone()), sandbox.clone());
+        let maker = Self::new(Arc::clone(&self.shared), self.uid.clone());
+        let wanted = sandbox.clone();
         let mut making = tokio::spawn(async move { maker.have_sandbox(&wanted).await });
         let wanted = sandbox.clone();
         let folder = match self.shared.pod_dir(&self.uid) {
@@ -295,7 +296,9 @@ impl PodWorker {
                 Box::pin(image::make(&self.shared, &self.uid, volume, &reference, policy, logins)).await?
             }
             source => {
-                let (dir, name, group) = (self.shared.pod_dir(&self.uid)?, volume.to_owned(), sandbox.fs_group);
+                let dir = self.shared.pod_dir(&self.uid)?;
+                let name = volume.to_owned();
+                let group = sandbox.fs_group;
                 if let Some(group) = group.filter(|_| !machine::gives_away()) {
                     self.make_for_group(&dir, volume, &source, group).await?;
                 }
@@ -354,7 +357,8 @@ impl PodWorker {
         let parent =
             resize::parent(self.uid.clone(), sandbox_id.clone(), spec.limits.shared).await.map_err(no_create)?;
         let mut volumes = memory::keep(&self.shared, &docker, &sandbox).await.map_err(no_create)?;
-        let (wanted, host_pid) = (spec.clone(), sandbox.namespaces.host_pid);
+        let wanted = spec.clone();
+        let host_pid = sandbox.namespaces.host_pid;
         let checked = blocking(move || Ok((crate::volume::protected::masks(&wanted, &mut volumes, host_pid), volumes)));
         let (masks, mut volumes) = checked.await.map_err(no_create)?;
         let masks = masks?;
@@ -363,7 +367,8 @@ impl PodWorker {
             Some(pins) => pins.release(),
             None => memory::share(&self.shared, &docker, &sandbox, &spec, &mut volumes).await.map_err(no_create)?,
         }
-        let (dir, wanted) = (self.shared.pod_dir(&self.uid).map_err(no_create)?, spec.clone());
+        let dir = self.shared.pod_dir(&self.uid).map_err(no_create)?;
+        let wanted = spec.clone();
         let mut mounts = blocking(move || Ok(dir.prepare(&wanted, |name| volumes.get(name).cloned(), pins.as_ref())))
             .await
             .map_err(no_create)??;
@@ -465,7 +470,8 @@ impl PodWorker {
         }
         release(&id).await;
         if let Ok(dir) = self.shared.pod_dir(&id.pod) {
-            let (container, instance) = (id.container.clone(), id.instance);
+            let container = id.container.clone();
+            let instance = id.instance;
             let _ = tokio::task::spawn_blocking(move || dir.remove_container(&container, instance)).await;
         }
         self.shared.tell(RuntimeEvent::ContainerRemoved { id });

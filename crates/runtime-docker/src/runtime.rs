@@ -529,13 +529,15 @@ mod tests {
     async fn the_ninth_start_waits_and_ends_when_its_pod_is_removed() {
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
         let shared = Arc::new(Shared::new(options, "unused".into(), Arc::new(FakeHost::default())));
-        let (pod, mut others) = (Uid::from("uid"), Vec::new());
+        let pod = Uid::from("uid");
+        let mut others = Vec::new();
         while let Some(permit) = shared.start_permit(&"other".into()).now_or_never() {
             others.push(permit.unwrap());
         }
         let mut waiting = std::pin::pin!(shared.start_permit(&pod));
         assert!(others.len() == 8 && waiting.as_mut().now_or_never().is_none());
-        let (shared, looked) = (Arc::clone(&shared), watch::channel(true).1);
+        let shared = Arc::clone(&shared);
+        let looked = watch::channel(true).1;
         let runtime = DockerRuntime { shared, pods: Pods::default(), looked, _temporary: None, threads: None };
         runtime.command(RuntimeCommand::RemoveSandbox(pod.clone()));
         assert_eq!(waiting.await.unwrap_err(), "the pod is deleted");
@@ -556,8 +558,8 @@ mod tests {
             _ => (404, br#"{"message":"not found"}"#.to_vec()),
         });
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
-        let (options, folder) =
-            (DockerOptions { socket: engine.socket.clone(), ..options }, tempfile::tempdir().unwrap());
+        let options = DockerOptions { socket: engine.socket.clone(), ..options };
+        let folder = tempfile::tempdir().unwrap();
         let shared = Arc::new(Shared::new(options, folder.path().into(), Arc::new(FakeHost::default())));
         shared.engine.connect().await.unwrap();
         let (commands, queue) = mpsc::unbounded_channel();

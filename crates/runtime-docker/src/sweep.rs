@@ -151,7 +151,9 @@ mod tests {
 
     #[test]
     fn only_coracles_own_with_a_whole_owner_has_one() {
-        let (cluster, node, owner) = ((labels::CLUSTER, "c"), (labels::NODE, "n"), (labels::OWNER, "m/b/1/2/3"));
+        let cluster = (labels::CLUSTER, "c");
+        let node = (labels::NODE, "n");
+        let owner = (labels::OWNER, "m/b/1/2/3");
         assert_eq!(owner_of(Some(&labels(&[cluster, node, owner]))).unwrap().to_string(), "m/b/1/2/3");
         assert_eq!(owner_of(Some(&labels(&[cluster, owner]))), None);
         assert_eq!(owner_of(Some(&labels(&[cluster, node]))), None);
@@ -182,7 +184,8 @@ mod tests {
             }
             folder
         };
-        let (living, left) = (made("coracle-docker-a", Some(&own)), made("coracle-docker-b", Some(&gone)));
+        let living = made("coracle-docker-a", Some(&own));
+        let left = made("coracle-docker-b", Some(&gone));
         made("coracle-docker-c", None);
         made("other-d", Some(&gone));
         assert!(living.exists());

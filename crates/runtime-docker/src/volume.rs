@@ -248,13 +248,15 @@ fn resolve(mount: &Mount, place: Backing, pins: Option<&Pins>) -> Result<Mounted
             None => return Err(without_parts(mount)),
         },
     };
-    let (path, propagation) = (mount.path.clone(), mount.propagation);
+    let path = mount.path.clone();
+    let propagation = mount.propagation;
     Ok(Mounted::Path { host, path, read_only: mount.read_only || given, propagation })
 }
 
 /// The same for a volume in memory.
 fn resolve_memory(mount: &Mount, memory: Memory, pins: Option<&Pins>) -> Result<Mounted, String> {
-    let (path, read_only) = (mount.path.clone(), mount.read_only);
+    let path = mount.path.clone();
+    let read_only = mount.read_only;
     let Some(sub_path) = &mount.sub_path else {
         return Ok(Mounted::Volume { name: memory.name, part: None, path, read_only });
     };
@@ -295,7 +297,8 @@ fn part_of(mount: &Mount, name: String, folder: Option<&Path>, sub_path: &str) -
         let volume = cap_std::fs::Dir::open_ambient_dir(folder, cap_std::ambient_authority());
         volume.and_then(|volume| pins::make(&volume, part)).map_err(|error| outside(sub_path, &error))?;
     }
-    let (part, path) = (Some(part.to_string_lossy().into_owned()), mount.path.clone());
+    let part = Some(part.to_string_lossy().into_owned());
+    let path = mount.path.clone();
     Ok(Mounted::Volume { name, part, path, read_only: mount.read_only })
 }
 
@@ -354,7 +357,8 @@ fn replace_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
     for file in files {
         write_file(&fresh, file, group)?;
     }
-    let (link, data) = (folder.join(DATA_NEXT), folder.join(DATA));
+    let link = folder.join(DATA_NEXT);
+    let data = folder.join(DATA);
     let _ = fs::remove_file(&link);
     symlink(&next, &link).map_err(at("make", &link))?;
     fs::rename(&link, &data).map_err(at("replace", &data))?;
@@ -391,7 +395,8 @@ fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(),
 /// Makes a link through `..data` for each name, and removes those of names that are no more.
 fn show(folder: &Path, names: &BTreeSet<&str>) -> Result<(), String> {
     for name in names {
-        let (link, target) = (folder.join(name), Path::new(DATA).join(name));
+        let link = folder.join(name);
+        let target = Path::new(DATA).join(name);
         if fs::read_link(&link).ok().as_deref() != Some(&target) {
             let _ = fs::remove_file(&link);
             symlink(&target, &link).map_err(at("make", &link))?;

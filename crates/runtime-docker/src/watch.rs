@@ -51,7 +51,8 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
             *shared.network_ready.lock().await = false;
             looked.send_replace(true);
             if !std::mem::replace(&mut swept, true) {
-                let (docker, shared) = (docker.clone(), Arc::clone(&shared));
+                let docker = docker.clone();
+                let shared = Arc::clone(&shared);
                 tokio::spawn(async move {
                     if let Some(root) = docker.info().await.ok().and_then(|info| info.docker_root_dir) {
                         shared.engine.root.get_or_init(|| root.into());
@@ -79,7 +80,8 @@ async fn follow(shared: &Arc<Shared>, docker: &Docker) {
     let options = EventsOptions { since: Some(since), until: None, filters: Some(filters) };
     let mut events = std::pin::pin!(docker.events(Some(options)));
     let looking = {
-        let (shared, docker) = (Arc::clone(shared), docker.clone());
+        let shared = Arc::clone(shared);
+        let docker = docker.clone();
         tokio::spawn(async move { look(&shared, &docker).await })
     };
     while let Some(event) = events.next().await {
@@ -204,7 +206,8 @@ pub(crate) fn kill_containers(shared: &Shared, docker: &Docker, pod: &Uid) {
 pub(crate) fn ended(shared: &Arc<Shared>, docker: &Docker, id: ContainerId, code: Option<i32>) {
     match shared.container(&id).map(|tracked| tracked.state) {
         Some(State::Running) => {
-            let (shared, docker) = (Arc::clone(shared), docker.clone());
+            let shared = Arc::clone(shared);
+            let docker = docker.clone();
             tokio::spawn(async move { tell_end(&shared, &docker, &id, code).await });
         }
         Some(State::Starting) => _ = shared.set_state(&id, State::EndedEarly(code)),

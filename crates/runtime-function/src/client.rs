@@ -106,7 +106,8 @@ where
 
 fn exchange(dial: Arc<Dial>, request: Request<Body>) -> BoxFuture<'static, io::Result<Response<Incoming>>> {
     Box::pin(async move {
-        let (uri, mut request) = (request.uri().clone(), request.map(Ending::new));
+        let uri = request.uri().clone();
+        let mut request = request.map(Ending::new);
         let (Some("http"), Some(host)) = (uri.scheme_str(), uri.host()) else {
             return Err(invalid(format!("\"{uri}\" is not of the form http://HOST[:PORT]/PATH")));
         };

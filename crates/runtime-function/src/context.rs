@@ -159,7 +159,8 @@ impl Context {
         path: &str,
         work: impl FnOnce(&Mounts, &Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (mounts, whole) = (Arc::clone(&self.0.files.mounts), self.absolute(path)?);
+        let mounts = Arc::clone(&self.0.files.mounts);
+        let whole = self.absolute(path)?;
         self.0.around.threads.spawn_blocking(move || work(&mounts, &whole)).await?.map_err(|error| named(path, &error))
     }
 
@@ -229,7 +230,8 @@ impl Context {
     /// From this call on, the function has the pod's grace period to return. Then the node drops it, with exit code 137.
     /// A function that never asked for the signal ends at once, with 143.
     pub fn termination(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (asked, ended) = (self.0.termination().clone(), self.0.ended.clone());
+        let asked = self.0.termination().clone();
+        let ended = self.0.ended.clone();
         // A task outside the container would otherwise wait for ever.
         ended.run_until_cancelled_owned(asked.cancelled_owned()).map(drop)
     }

@@ -43,7 +43,8 @@ pub(crate) async fn probe(command: Result<Running, OpenError>, timeout: Duration
 
 /// A session whose output comes whole, when the command has ended.
 pub(crate) fn session(command: Running, spec: &SessionSpec) -> Session {
-    let (command, has_stderr) = (command.shared(), spec.stderr);
+    let command = command.shared();
+    let has_stderr = spec.stderr;
     let output = |is_stderr: bool| {
         let text = command.clone().map(move |answer| match answer {
             Ok(text) if !is_stderr => text,

@@ -52,7 +52,8 @@ impl Ports {
         };
         let in_use =
             || io::Error::new(io::ErrorKind::AddrInUse, format!("listen tcp :{port}: bind: address already in use"));
-        let (port, (sender, backlog)) = (found.ok_or_else(in_use)?, mpsc::channel(BACKLOG_MAX));
+        let port = found.ok_or_else(in_use)?;
+        let (sender, backlog) = mpsc::channel(BACKLOG_MAX);
         open.insert(port, (owner.clone(), sender));
         Ok(Listener { at: (self.addresses.address, port).into(), backlog, ended: ended.clone() })
     }
@@ -65,7 +66,8 @@ impl Ports {
     /// Connects a client to a port.
     pub(crate) fn connect(&self, port: u16, from: Option<SocketAddr>) -> Connecting {
         let backlog = lock(&self.open).get(&port).map(|(_, backlog)| backlog.clone());
-        let (at, from) = (SocketAddr::new(self.addresses.address, port), self.addresses.named(from));
+        let at = SocketAddr::new(self.addresses.address, port);
+        let from = self.addresses.named(from);
         Box::pin(async move {
             let refused = || OpenError(format!("dial tcp {at}: connect: connection refused"));
             let (client, server) = tokio::io::duplex(BUFFER);

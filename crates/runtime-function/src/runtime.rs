@@ -184,7 +184,8 @@ impl FunctionRuntime {
                 RuntimeEvent::SandboxCreated { pod, result: made.await }
             }
             (RuntimeCommand::RemoveSandbox(uid), pod) => {
-                let (instances, dir) = (pod.map(|pod| pod.instances()).unwrap_or_default(), self.dir(&uid));
+                let instances = pod.map(|pod| pod.instances()).unwrap_or_default();
+                let dir = self.dir(&uid);
                 join_all(instances.iter().map(|instance| instance.remove())).await;
                 if let Err(error) = blocking(|| dir?.remove().map_err(|error| error.to_string())).await {
                     tracing::warn!(pod = %uid, error, "cannot remove a pod's folder");
@@ -194,7 +195,8 @@ impl FunctionRuntime {
             }
             (RuntimeCommand::WriteVolume { pod: uid, volume, source }, Some(pod)) => {
                 lock(&pod.node_files).note(&volume, &source);
-                let (dir, name) = (self.dir(&uid), volume.clone());
+                let dir = self.dir(&uid);
+                let name = volume.clone();
                 let written = blocking(move || match source {
                     VolumeSource::Image { .. } => Err("a pod of functions cannot mount an image".to_owned()),
                     source => dir?.write_volume(&name, &source),
@@ -265,7 +267,8 @@ impl FunctionRuntime {
     fn start(&self, id: &ContainerId) -> Result<(), String> {
         let instance = self.instance(id).ok_or_else(|| not_there(id))?;
         let (_, function) = self.function(&instance.spec.image).ok_or(MIXED)?;
-        let (run, context) = (Arc::clone(&function.run), Context(Arc::clone(&instance)));
+        let run = Arc::clone(&function.run);
+        let context = Context(Arc::clone(&instance));
         // The call itself may panic, so it happens in the container's task.
         let is_first = instance.start(Box::pin(async move { run(context).await }), function.size);
         if is_first { Ok(()) } else { Err(format!("container {id} was started already")) }
@@ -369,7 +372,8 @@ impl Runtime for FunctionRuntime {
         // The next command about this pod must find it, even while this one waits in the queue.
         if let RuntimeCommand::CreateSandbox(sandbox @ Sandbox { runtime: RuntimeKind::Function, .. }) = &command {
             lock(&self.pods).entry(sandbox.pod.clone()).or_insert_with(|| {
-                let (ports, sandbox) = (Arc::new(Ports::new(sandbox.address)), Arc::new(sandbox.clone()));
+                let ports = Arc::new(Ports::new(sandbox.address));
+                let sandbox = Arc::new(sandbox.clone());
                 Arc::new(Pod { sandbox, ports, node_files: Mutex::default(), containers: Mutex::default() })
             });
         }

@@ -47,7 +47,8 @@ where
 /// Serves until the termination signal, and then until the last connection has closed.
 pub(crate) fn serve(context: Context, mut listener: Listener, service: Boxed) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let (permits, mut is_open) = (Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)), true);
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
+        let mut is_open = true;
         let clients = Arc::new(Clients::default());
         loop {
             let next = async { (Arc::clone(&permits).acquire_owned().await, listener.accept().await) };
@@ -88,7 +89,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Tasks {
 }
 
 async fn serve_connection(context: Context, connection: Connection, from: SocketAddr, service: Boxed) {
-    let (began, termination) = (CancellationToken::new(), context.0.termination().clone());
+    let began = CancellationToken::new();
+    let termination = context.0.termination().clone();
     let mut builder = auto::Builder::new(Tasks(context.clone()));
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
     let begin = began.clone();
@@ -126,7 +128,8 @@ fn respond(
     service: Boxed,
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let answering = caught(service.oneshot(request));
     Box::pin(async move {
         let why = match answering.await {

@@ -359,7 +359,8 @@ mod tests {
             limits.shared.memory = Some(bytes);
             limits
         };
-        let (pod, node) = (Arc::default(), Arc::new(NodeMemory::new(1_000)));
+        let pod = Arc::default();
+        let node = Arc::new(NodeMemory::new(1_000));
         let [first, second] =
             [(); 2].map(|()| MemoryAccount::in_pod(&shared(100), Arc::clone(&pod), Arc::clone(&node)));
         first.grow(80, false).unwrap();

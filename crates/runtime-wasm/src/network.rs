@@ -137,8 +137,10 @@ pub(crate) fn sides(pod: &PodNetwork, address: IpAddr) -> Option<&'static [Side]
 impl Network {
     /// A pod begins.
     pub(crate) fn add_pod(&self, sandbox: &Sandbox, files: OpenFiles) {
-        let (pod, is_shared) = (&sandbox.pod, sandbox.runtime != RuntimeKind::Wasm);
-        let (addresses, sockets) = (PodAddresses::new(sandbox.address), Arc::new(Semaphore::new(SOCKETS_MAX)));
+        let pod = &sandbox.pod;
+        let is_shared = sandbox.runtime != RuntimeKind::Wasm;
+        let addresses = PodAddresses::new(sandbox.address);
+        let sockets = Arc::new(Semaphore::new(SOCKETS_MAX));
         let network = PodNetwork { addresses, is_shared, files, sockets };
         self.lock().pods.insert(pod.clone(), Arc::new(network));
     }
@@ -302,7 +304,8 @@ impl Network {
             }
             (Some(Holder::Stream(arrivals)), Some(network)) => {
                 let at = SocketAddr::new(network.address_at(side, false), port);
-                let (connecting, refused) = (arrivals.connect(at, network.named(from)), refused("connection refused"));
+                let connecting = arrivals.connect(at, network.named(from));
+                let refused = refused("connection refused");
                 Ok(Box::pin(async move { connecting.await.ok_or(refused) }))
             }
             _ => Err(refused("connection refused")),

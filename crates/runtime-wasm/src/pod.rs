@@ -49,7 +49,8 @@ pub(crate) struct PodWorker {
 
 impl PodWorker {
     pub(crate) fn new(shared: Arc<Shared>, uid: Uid) -> Self {
-        let (account, node_files) = (PodAccount::default(), NodeFiles::default());
+        let account = PodAccount::default();
+        let node_files = NodeFiles::default();
         Self { shared, uid, sandbox: None, account, node_files, containers: BTreeMap::new() }
     }
 
@@ -187,7 +188,8 @@ impl PodWorker {
             return Ok(());
         }
         spec.working_dir = working_dir(&spec, &image.config.working_dir);
-        let (args, env) = (image_arguments(&spec, &image)?, environment(&spec, sandbox, &image.config.env));
+        let args = image_arguments(&spec, &image)?;
+        let env = environment(&spec, sandbox, &image.config.env);
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
         let image =
             chosen_program(shared, image, &args[0], &working_dir, &env).await.map_err(ContainerError::Create)?;
@@ -246,7 +248,8 @@ impl PodWorker {
         metering: Metering,
         account: &mut Account,
     ) -> Result<Arc<Program>, String> {
-        let (compiler, interfaces) = (&self.shared.compiler, self.shared.compiler.interfaces());
+        let compiler = &self.shared.compiler;
+        let interfaces = self.shared.compiler.interfaces();
         let on_delay = |delay| {
             // A compilation takes no virtual time, and a seed must repeat its run whether or not the code was kept.
             if self.shared.inline.is_none() {
@@ -277,7 +280,8 @@ impl PodWorker {
         if !self.shared.compiler.interfaces().are_imported(&program.imports) {
             return Ok(None);
         }
-        let (shared, imports) = (Arc::clone(&self.shared), program.imports.clone());
+        let shared = Arc::clone(&self.shared);
+        let imports = program.imports.clone();
         // The host's function may block.
         blocking(move || shared.compiler.interfaces().states(&imports, handle)).await.map(Some)
     }
@@ -298,7 +302,8 @@ impl PodWorker {
         container.set_state(State::Running);
         self.shared.started(Arc::clone(container));
         started(Ok(()));
-        let (shared, container) = (Arc::clone(&self.shared), Arc::clone(container));
+        let shared = Arc::clone(&self.shared);
+        let container = Arc::clone(container);
         self.shared.io.spawn(async move {
             let exit = container::run(&shared, &container, permit).await;
             shared.ended(&id);
@@ -332,7 +337,8 @@ impl PodWorker {
 
 /// The arguments of a container's program. For an image with files, the first one names the program.
 fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, ContainerError> {
-    let (entrypoint, cmd) = (&image.config.entrypoint, &image.config.cmd);
+    let entrypoint = &image.config.entrypoint;
+    let cmd = &image.config.cmd;
     if image.files.is_some() && [&spec.command, entrypoint, cmd].iter().all(|words| words.is_empty()) {
         let why = "has several programs and no entry point; name one in the container's command";
         return Err(ContainerError::Create(format!("image {:?} {why}", spec.image)));
@@ -366,7 +372,9 @@ async fn chosen_program(
     if image.files.is_none() {
         return Ok(image);
     }
-    let (images, command, working_dir) = (Arc::clone(&shared.images), command.to_owned(), working_dir.to_owned());
+    let images = Arc::clone(&shared.images);
+    let command = command.to_owned();
+    let working_dir = working_dir.to_owned();
     let env: Vec<String> = env.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let chosen = move || images.program(&image, &command, &working_dir, &env);
     blocking(move || chosen().map_err(|error| format!("{:#}", wasmtime::Error::new(error)))).await

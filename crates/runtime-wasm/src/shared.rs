@@ -61,7 +61,8 @@ impl Shared {
     pub(crate) async fn pull(self: &Arc<Self>, request: PullRequest) -> Result<ImageInfo, ImageError> {
         let PullRequest { pull, image, policy, logins } = request;
         let found = {
-            let (shared, image) = (Arc::clone(self), image.clone());
+            let shared = Arc::clone(self);
+            let image = image.clone();
             // A built-in image is translated and digested when it is first asked for.
             let looked = tokio::task::spawn_blocking(move || look_up(&shared.images, &image, policy)).await;
             looked.unwrap_or_else(|error| Err(ImageError::Pull(format!("the runtime failed: {error}"))))

@@ -54,7 +54,8 @@ impl OpenFiles {
     }
 
     fn try_acquire(&self) -> Result<Permit, TooMany> {
-        let (used, own) = (USED.fetch_add(1, Ordering::Relaxed), self.0.fetch_add(1, Ordering::Relaxed));
+        let used = USED.fetch_add(1, Ordering::Relaxed);
+        let own = self.0.fetch_add(1, Ordering::Relaxed);
         let permit = Permit(self.clone());
         if admits(limit(), used, own) { Ok(permit) } else { Err(TooMany(own)) }
     }

@@ -374,7 +374,8 @@ fn path_of_open(dir: &Dir, path: &Path) -> io::Result<PathBuf> {
 /// Copies a file with its mode into a new folder.
 fn copy_into(file: &Location, folder: &Path) -> io::Result<Folder> {
     fs::create_dir(folder)?;
-    let (mut from, mut target) = (file.open_file()?.into_std(), fs::File::create(folder.join(&file.name))?);
+    let mut from = file.open_file()?.into_std();
+    let mut target = fs::File::create(folder.join(&file.name))?;
     io::copy(&mut from, &mut target)?;
     target.set_permissions(from.metadata()?.permissions())?;
     Ok(folder.to_owned().into())

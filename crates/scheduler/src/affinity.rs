@@ -51,7 +51,8 @@ pub(crate) struct SpreadCounts {
 
 impl SpreadCounts {
     fn of(cluster: &ClusterView, pod: &PodInfo, constraint: &Spread) -> Self {
-        let (mut counts, mut domains) = (BTreeMap::<String, i64>::new(), BTreeMap::new());
+        let mut counts = BTreeMap::<String, i64>::new();
+        let mut domains = BTreeMap::new();
         for node in cluster.nodes() {
             let Some(value) = domain(pod, constraint, node) else { continue };
             let selected = node.pods.values().filter(|other| selects(pod, constraint, other));

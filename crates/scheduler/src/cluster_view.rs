@@ -54,7 +54,8 @@ pub(crate) struct NodeSpec {
 impl NodeSpec {
     pub(crate) fn of(object: &Object) -> Self {
         let node = &object.fields(FIELDS);
-        let (spec, allocatable) = (typed::Node(node).spec(), typed::Node(node).status().allocatable());
+        let spec = typed::Node(node).spec();
+        let allocatable = typed::Node(node).status().allocatable();
         let imports = typed::Node(node).metadata().annotations().get(IMAGE_IMPORTS);
         let functions = node["metadata"]["annotations"][FUNCTIONS_ANNOTATION].as_str().unwrap_or_default();
         Self {

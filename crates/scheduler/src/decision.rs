@@ -114,7 +114,8 @@ impl Decision {
             Self::Unschedulable { victims, .. } if !victims.is_empty() => ("Preempting", format!("preemption: {why}")),
             Self::Unschedulable { .. } => ("Updating", format!("updating the pod's status: {why}")),
         };
-        let (pod, uid) = (self.pod().clone(), self.uid().clone());
+        let pod = self.pod().clone();
+        let uid = self.uid().clone();
         SchedulerEvent {
             pod,
             uid,

@@ -207,7 +207,9 @@ mod tests {
 
     #[test]
     fn an_event_that_happens_again_is_counted_until_its_pod_changes() {
-        let (mut recorder, mut rng, mut now) = (SeriesRecorder::default(), Rng::seeded(1), Now::default());
+        let mut recorder = SeriesRecorder::default();
+        let mut rng = Rng::seeded(1);
+        let mut now = Now::default();
         let mut record = |recorder: &mut SeriesRecorder, revision, now| {
             let write =
                 recorder.record(("default-scheduler", "i"), &event("no room"), Revision(revision), now, &mut rng);
@@ -231,7 +233,9 @@ mod tests {
 
     #[test]
     fn a_flood_loses_events_of_its_own_reason_until_it_ends() {
-        let (mut recorder, mut rng, now) = (SeriesRecorder::default(), Rng::seeded(1), Now::default());
+        let mut recorder = SeriesRecorder::default();
+        let mut rng = Rng::seeded(1);
+        let now = Now::default();
         let mut is_written = |reason: &'static str, revision: u64, now: Now| {
             let event = SchedulerEvent { reason, ..event("") };
             recorder.record(("c", "i"), &event, Revision(revision), now, &mut rng).is_some()
@@ -243,7 +247,9 @@ mod tests {
 
     #[test]
     fn an_event_that_is_gone_is_created_anew() {
-        let (mut recorder, mut rng, now) = (SeriesRecorder::default(), Rng::seeded(1), Now::default());
+        let mut recorder = SeriesRecorder::default();
+        let mut rng = Rng::seeded(1);
+        let now = Now::default();
         let mut record = |recorder: &mut SeriesRecorder| {
             recorder.record(("c", "i"), &event("no room"), Revision(1), now, &mut rng).expect("it is written")
         };
@@ -256,7 +262,8 @@ mod tests {
     #[test]
     fn an_event_has_a_time_and_nothing_of_the_older_form() {
         let now = Now { wall: Timestamp::parse("2026-11-22T10:31:34.123456Z").unwrap(), ..Now::default() };
-        let (mut recorder, mut rng) = (SeriesRecorder::default(), Rng::seeded(1));
+        let mut recorder = SeriesRecorder::default();
+        let mut rng = Rng::seeded(1);
         let long = "ä".repeat(600);
         let write = recorder.record(("default-scheduler", "i"), &event(&long), Revision(7), now, &mut rng);
         let Some(EventWrite::Create { namespace, object }) = write else { panic!("{write:?}") };

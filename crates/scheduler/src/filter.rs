@@ -82,7 +82,8 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
     };
     let mut refusal = (pods >= node.spec.pods_max)
         .then(|| Refusal::after(None, reasons::TOO_MANY_PODS.into(), node.spec.pods_max > 0));
-    let (wants, has) = (&pod.requests, &node.spec.allocatable);
+    let wants = &pod.requests;
+    let has = &node.spec.allocatable;
     let mut need = |name: &str, wanted: i64, all: i64, taken: i64| {
         if wanted > 0 && wanted > all.saturating_sub(taken) {
             let reason = match name {

@@ -158,8 +158,10 @@ impl PodInfo {
         let fields = object.fields(FIELDS);
         let pod = Pod(&fields);
         let metadata = object.metadata();
-        let (spec, status) = (pod.spec(), pod.status());
-        let (labels, namespace) = (&metadata.labels, &object.key().namespace);
+        let spec = pod.spec();
+        let status = pod.status();
+        let labels = &metadata.labels;
+        let namespace = &object.key().namespace;
         let affinity = spec.affinity();
         let wanted = requests_of(spec);
         let mut requests = wanted.clone();
@@ -229,7 +231,8 @@ impl PodInfo {
 
     /// The pod after its binding; `None` when the object has no node or must be read.
     pub(crate) fn bound_as(&self, object: &Object) -> Option<Self> {
-        let (node, owner) = (object.attribute("spec.nodeName"), object.metadata().controller());
+        let node = object.attribute("spec.nodeName");
+        let owner = object.metadata().controller();
         (!node.is_empty() && self.describes(object) && owner.map(|owner| &owner.uid) == self.owner.as_ref())
             .then(|| Self { node_name: node.to_owned(), ..self.clone() })
     }

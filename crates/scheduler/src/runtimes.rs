@@ -84,7 +84,8 @@ pub struct Needs {
 impl Needs {
     /// The needs of a stored pod in a cluster with these nodes.
     pub fn of(view: &View, pod: &Object, nodes: &[&NodeRuntimes]) -> Self {
-        let (pod, mut needs) = (pod.fields(POD), Self::default());
+        let pod = pod.fields(POD);
+        let mut needs = Self::default();
         let class = pod["spec"]["runtimeClassName"].as_str();
         let class = class.and_then(|name| view.typed::<Value>(&ObjectKey::new(RUNTIME_CLASSES, "", name)));
         let named = [&pod["metadata"]["annotations"][HANDLER_ANNOTATION]].into_iter();

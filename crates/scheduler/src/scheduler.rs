@@ -70,7 +70,8 @@ impl Scheduler {
 
     /// Drops all state, as a new leader must. [`Self::schedule`] rebuilds it one slice at a time.
     pub fn resync(&mut self) {
-        let (sweep, now) = (Sweep::of(WATCHED), self.now);
+        let sweep = Sweep::of(WATCHED);
+        let now = self.now;
         *self = Self { sweep, now, ..Self::default() };
     }
 
@@ -277,8 +278,10 @@ impl Scheduler {
     }
 
     fn decide(&mut self, view: &View, pod: &Arc<PodInfo>, rng: &mut Rng) -> Decision {
-        let (key, uid) = (pod.key.clone(), pod.uid.clone());
-        let (reservation, nodes) = (self.release(&key), self.cluster.nodes().len());
+        let key = pod.key.clone();
+        let uid = pod.uid.clone();
+        let reservation = self.release(&key);
+        let nodes = self.cluster.nodes().len();
         if nodes == 0 {
             return self.refuse(pod, reasons::NO_NODES.to_owned());
         }

@@ -124,9 +124,11 @@ impl Volumes {
 
     /// The writes that give each open claim a volume on this node; `None` where one cannot have any.
     pub(crate) fn patches(&self, node: &Node) -> Option<Patches> {
-        let (mut patches, mut chosen) = (Patches::new(), BTreeSet::new());
+        let mut patches = Patches::new();
+        let mut chosen = BTreeSet::new();
         for Open { claim: (object, claim), class, offers } in &self.open {
-            let (claim, class) = (PersistentVolumeClaim(claim), StorageClass(class));
+            let claim = PersistentVolumeClaim(claim);
+            let class = StorageClass(class);
             match claim.metadata().annotations().get(SELECTED_NODE) {
                 Some(selected) if *selected == *node.name => continue,
                 Some(_) => return None,
@@ -172,7 +174,8 @@ fn check_use(
     object: &Object,
     claim: PersistentVolumeClaim<'_>,
 ) -> Result<(), String> {
-    let (key, metadata) = (object.key(), object.metadata());
+    let key = object.key();
+    let metadata = object.metadata();
     if metadata.deletion_timestamp.is_some() {
         return Err("is being deleted".into());
     }

@@ -92,7 +92,8 @@ impl TestCluster {
     /// Advances time, and stops with work still in flight.
     #[track_caller]
     pub fn run_for(&mut self, duration: Duration) {
-        let (start, until) = (self.world.steps, self.world.now.mono + duration);
+        let start = self.world.steps;
+        let until = self.world.now.mono + duration;
         while self.world.step(until) {
             assert!(self.world.steps - start < STEPS_MAX, "more events than time can bring");
         }
@@ -124,7 +125,8 @@ impl TestCluster {
     /// When it does not hold within the time, or nothing is left to happen.
     #[track_caller]
     pub fn run_until_within(&mut self, most: Duration, mut reached: impl FnMut(&Self) -> bool) {
-        let (start, until) = (self.world.steps, self.world.now.mono + most);
+        let start = self.world.steps;
+        let until = self.world.now.mono + most;
         while !reached(self) {
             assert!(self.world.step(until), "nothing is left to happen within {most:?}");
             assert!(self.world.steps - start < STEPS_MAX, "it does not come to that");
@@ -178,7 +180,8 @@ impl TestCluster {
     pub fn apply(&mut self, text: &str) {
         for object in manifest::objects(text) {
             let request = manifest::request(self.view(), object);
-            let (method, path) = (request.method, request.path.clone());
+            let method = request.method;
+            let path = request.path.clone();
             let mut response = self.answer(request.clone());
             // A member notices a moment late that its majority is back, and an election can lose a write. So a user tries again.
             let lacks_majority = |response: &Response| {

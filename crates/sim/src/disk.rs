@@ -206,7 +206,8 @@ mod tests {
     fn a_crash_loses_only_what_was_not_written_and_keeps_the_order() {
         let mut lost = 0;
         for seed in 0..50 {
-            let (mut disk, mut rng) = (Disk::new(LATENCY, None), Rng::seeded(seed));
+            let mut disk = Disk::new(LATENCY, None);
+            let mut rng = Rng::seeded(seed);
             for index in 1..=4 {
                 disk.write(PersistId(index), batch(index), Instant::ZERO, &mut rng);
             }

@@ -135,7 +135,8 @@ impl Pace {
     }
 
     fn rate(&self) -> String {
-        let (simulated, taken) = (self.simulated.as_secs_f64(), (now() - self.begun).as_secs_f64());
+        let simulated = self.simulated.as_secs_f64();
+        let taken = (now() - self.begun).as_secs_f64();
         format!("{simulated:.0} virtual seconds in {taken:.1} s, {:.0} a second", simulated / taken)
     }
 }

@@ -532,7 +532,8 @@ impl World {
     fn agree(&mut self, m: usize) {
         let member = &self.members[m];
         let Some(plane) = member.plane() else { return };
-        let (id, view) = (member.id, plane.view());
+        let id = member.id;
+        let view = plane.view();
         let mut checked = plane.lead_term().map_or(Ok(()), |term| self.agreement.leads(id, term));
         let moved = match &member.checked {
             // After a start, and after a snapshot, the whole state is checked.
@@ -566,7 +567,8 @@ impl World {
 /// in the step that applies it, if a much newer entry follows.
 fn changes_since(view: &View, before: &View) -> (Vec<Change>, bool) {
     let after = before.revision();
-    let (mut changes, mut missed) = (Vec::new(), false);
+    let mut changes = Vec::new();
+    let mut missed = false;
     for resource in view.changed_after(after) {
         match view.changes_after(resource, after) {
             Ok(found) => changes.extend(found),

@@ -12,7 +12,8 @@ fn run(arguments: &[&str]) -> Output {
 #[test]
 fn a_seed_is_the_same_run_in_two_processes() {
     for seed in ["5", "8"] {
-        let (first, second) = (run(&["--seed", seed]), run(&["--seed", seed]));
+        let first = run(&["--seed", seed]);
+        let second = run(&["--seed", seed]);
         assert!(first.status.success(), "{}", String::from_utf8_lossy(&first.stderr));
         assert_eq!(String::from_utf8_lossy(&first.stdout), String::from_utf8_lossy(&second.stdout));
     }

@@ -35,7 +35,8 @@ pub(crate) fn componentized(program: Vec<u8>) -> Result<Vec<u8>, String> {
 /// Turns the prerelease in a component's own imports and exports into build metadata, which no comparison of versions reads.
 /// Every name keeps its length, so nothing else in the binary moves.
 fn released(component: &[u8]) -> Option<Vec<u8>> {
-    let (mut depth, mut names) = (0_u32, Vec::new());
+    let mut depth = 0_u32;
+    let mut names = Vec::new();
     for payload in Parser::new(0).parse_all(component) {
         match payload.ok()? {
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,

@@ -49,7 +49,8 @@ impl ApplicationFormat for Spin {
     }
 
     fn load(&self, source: &ApplicationSource<'_>) -> Result<Application, String> {
-        let (locked, mut ignored) = (Locked::parse(source.description)?, Vec::new());
+        let locked = Locked::parse(source.description)?;
+        let mut ignored = Vec::new();
         let runtime_config = match (source.read)(RUNTIME_CONFIG.as_ref()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read.map_err(|error| format!("{RUNTIME_CONFIG}: {error}"))?,
@@ -59,7 +60,8 @@ impl ApplicationFormat for Spin {
         ignored
             .extend(unseen.map(|path| format!("No component sees the volume at {path}; each has only its own files")));
         let served = locked.served(settings.retained().as_deref(), &mut ignored)?;
-        let (routes, ports) = (Routes::new(&served, &mut ignored)?, settings.ports(source.ports)?);
+        let routes = Routes::new(&served, &mut ignored)?;
+        let ports = settings.ports(source.ports)?;
         let mut router =
             SpinRouter { routes, components: Vec::new(), info: router::info(&locked.metadata), port: ports[0] };
         let mut loader = Loader { source, variables: settings.variables(&locked.variables)?, room: FILES_BYTES_MAX };
@@ -118,7 +120,8 @@ impl Loader<'_> {
 
     /// Makes a file below a root. It never opens an existing one, which may be a link to the image's own.
     fn place(&mut self, root: &Path, file: &Content) -> io::Result<()> {
-        let (path, levels) = (inside(&file.path)?, file.path.split('/').count() as u64);
+        let path = inside(&file.path)?;
+        let levels = file.path.split('/').count() as u64;
         let inline = file.inline.as_deref().map(|text| BASE64_STANDARD_NO_PAD.decode(text.trim_end_matches('=')));
         let inline = inline.transpose().map_err(io::Error::other)?;
         let stored =

@@ -87,7 +87,9 @@ impl Bucket {
 
     /// Reads all pages. A server may repeat a key, so the result is a set.
     pub(crate) async fn keys(self) -> Outcome<Keys> {
-        let (mut keys, mut room, mut after) = (BTreeSet::new(), self.hold(0)?, None);
+        let mut keys = BTreeSet::new();
+        let mut room = self.hold(0)?;
+        let mut after = None;
         for _ in 0..PAGES_MAX {
             let (page, next) = self.call(KeyValueCall::Keys { after }).await?.page()?;
             room.merge(self.hold(page.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum())?);
@@ -119,7 +121,8 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
 
     /// Links the function that opens a bucket.
     pub(crate) fn open(&mut self, name: &str) -> wasmtime::Result<()> {
-        let (caller, error) = (self.caller, self.error);
+        let caller = self.caller;
+        let error = self.error;
         let handle = move |guest: &mut Guest, opened: Outcome<Bucket>| -> wasmtime::Result<_> {
             Ok((opened
                 .map(|bucket| caller(guest).table.push(bucket))
@@ -155,7 +158,8 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
         R: Lower + 'static,
         F: Future<Output = Outcome<R>> + Send + 'static,
     {
-        let (caller, error) = (self.caller, self.error);
+        let caller = self.caller;
+        let error = self.error;
         let call = move |guest: &mut Guest, parameters: P| {
             let (bucket, arguments) = split(parameters);
             let running = caller(guest).table.get(&bucket).map(|bucket| run(bucket.clone(), arguments));

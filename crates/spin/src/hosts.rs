@@ -50,7 +50,8 @@ impl Hosts {
 
     /// Whether a component may reach a name or an address. The scheme of a socket is `tcp` or `udp`.
     pub(crate) fn allow(&self, scheme: &str, host: &str, port: u16) -> bool {
-        let (address, name) = (address(host), host.to_ascii_lowercase());
+        let address = address(host);
+        let name = host.to_ascii_lowercase();
         self.with(&[scheme])
             .filter(|entry| entry.ports.contains(&port.into()))
             .any(|entry| entry.host.has(&name, address))

@@ -131,7 +131,9 @@ impl Locked {
         let find = |id: &str| by_id.get(id).copied().ok_or_else(|| format!("it has no component {id:?}"));
         let retained: Option<BTreeSet<&str>> = retained.map(|ids| ids.iter().copied().collect());
         retained.iter().flatten().try_for_each(|id| find(id).map(drop))?;
-        let (mut triggers, mut components, mut other_kinds) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        let mut triggers = Vec::new();
+        let mut components = BTreeMap::new();
+        let mut other_kinds = BTreeSet::new();
         for trigger in &self.triggers {
             let component = trigger.config["component"].as_str();
             if retained.as_ref().is_some_and(|ids| component.is_none_or(|id| !ids.contains(id))) {

@@ -91,7 +91,8 @@ pub fn pack(manifest: &Path) -> Result<Packed, String> {
     for (kind, mut config) in
         trigger.into_iter().flat_map(|(kind, all)| all.into_iter().map(move |one| (kind.clone(), one)))
     {
-        let (id, dependencies) = (config.remove("id"), config.remove("dependencies").unwrap_or_else(|| json!({})));
+        let id = config.remove("id");
+        let dependencies = config.remove("dependencies").unwrap_or_else(|| json!({}));
         if let Some(inline) = config.get_mut("component").filter(|component| component.is_object()) {
             let id = id
                 .as_ref()
@@ -116,7 +117,8 @@ pub fn pack(manifest: &Path) -> Result<Packed, String> {
         "triggers": triggers,
         "components": components.collect::<Result<Value, String>>()?,
     });
-    let (description, mut ignored) = (description.to_string().into_bytes(), Vec::new());
+    let description = description.to_string().into_bytes();
+    let mut ignored = Vec::new();
     Routes::new(&Locked::parse(&description)?.served(None, &mut ignored)?, &mut ignored)?;
     if packer.root.join(".env").exists() {
         ignored.push("Coracle does not read .env; put its variables into the container's environment".into());
@@ -211,7 +213,8 @@ impl Packer {
         if is_program {
             bytes = componentized(bytes).map_err(|why| format!("{}: {why}", path.display()))?;
         }
-        let (digest, kept) = (digest(&bytes), if is_program { &mut self.programs } else { &mut self.files });
+        let digest = digest(&bytes);
+        let kept = if is_program { &mut self.programs } else { &mut self.files };
         if kept.insert(digest.clone(), bytes).is_none() {
             self.room = room;
         }

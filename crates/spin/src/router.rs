@@ -115,7 +115,8 @@ impl Rule {
         }
         let absolute = if raw.starts_with('/') { raw.to_owned() } else { format!("/{raw}") };
         let normal = absolute.strip_suffix('/').unwrap_or(&absolute).to_owned();
-        let (mut texts, mut segments) = (normal.split('/').filter(|text| !text.is_empty()).peekable(), Vec::new());
+        let mut texts = normal.split('/').filter(|text| !text.is_empty()).peekable();
+        let mut segments = Vec::new();
         while let Some(text) = texts.next() {
             let header = |name: &str| HeaderName::try_from(format!("spin-path-match-{}", name.replace('_', "-"))).ok();
             let name = text.strip_prefix(':').filter(|name| !name.is_empty() && !name.contains('.'));
@@ -142,7 +143,8 @@ impl Rule {
     }
 
     fn matches<'a>(&'a self, path: &'a str) -> Option<Found<'a>> {
-        let (mut left, mut named) = (path.trim_matches('/'), Vec::new());
+        let mut left = path.trim_matches('/');
+        let mut named = Vec::new();
         for segment in &self.segments {
             let (first, after) = left.split_once('/').unwrap_or((left, ""));
             match segment {
@@ -208,12 +210,14 @@ impl Router for SpinRouter {
 
     fn outgoing(&self, component: usize, request: &mut Parts) -> Result<Option<Route>, String> {
         let (own, hosts) = &self.components[component];
-        let (scheme, host) = (request.uri.scheme_str().unwrap_or("http"), request.uri.host().unwrap_or_default());
+        let scheme = request.uri.scheme_str().unwrap_or("http");
+        let host = request.uri.host().unwrap_or_default();
         if matches!(host, "" | "self.alt") {
             if !hosts.allow_own() {
                 return Err(refusal(own, "http://self"));
             }
-            let (authority, path) = (format!("localhost:{}", self.port), path_and_query(&request.uri));
+            let authority = format!("localhost:{}", self.port);
+            let path = path_and_query(&request.uri);
             let uri = Uri::builder().scheme("http").authority(authority.as_str()).path_and_query(path).build();
             request.uri = uri.map_err(|error| format!("the component {own} asked for an invalid path: {error}"))?;
             set(request, HOST, &authority);
@@ -228,7 +232,8 @@ impl Router for SpinRouter {
         let absent = || {
             format!("the component {own} called {name:.255}{INTERNAL}, but no such component has an HTTP trigger here")
         };
-        let (index, path) = (index.ok_or_else(absent)?, request.uri.path().to_owned());
+        let index = index.ok_or_else(absent)?;
+        let path = request.uri.path().to_owned();
         describe(request, ("/...", "/..."), &path, (Ipv4Addr::UNSPECIFIED, 0).into());
         Ok(Some(Route::Component(index)))
     }

@@ -114,7 +114,8 @@ impl<'a> Settings<'a> {
 impl Variables {
     /// Replaces each `{{ name }}` of a template. A value is no template itself.
     pub(crate) fn fill(&mut self, template: &str) -> Result<String, String> {
-        let (mut filled, mut rest) = (String::new(), template);
+        let mut filled = String::new();
+        let mut rest = template;
         while let Some((before, after)) = rest.split_once("{{") {
             let (name, after) = after.split_once("}}").ok_or("a template has {{ without }}")?;
             let unknown = || format!("a template names the variable {:?}, which the application lacks", name.trim());
@@ -161,7 +162,8 @@ mod tests {
     fn each_setting_without_an_effect_is_named_without_its_values() {
         let config = b"config_provider = [{type = 'vault', token = 'hush'}]\nllm_compute = {}\n\
             [key_value_store.default]\nurl = 'hush'\n[sqlite_database.default]\ntoken = 'hush'";
-        let (env, mut ignored) = (env(&[("SPIN_MAX_INSTANCE_MEMORY", "1")]), Vec::new());
+        let env = env(&[("SPIN_MAX_INSTANCE_MEMORY", "1")]);
+        let mut ignored = Vec::new();
         Settings::new(&env, config, &mut ignored).unwrap();
         assert_eq!(ignored.len(), 4);
         for (sentence, name) in ignored.iter().zip(["INSTANCE_MEMORY", "vault", "key_value_store", "sqlite_database"]) {

@@ -263,7 +263,8 @@ fn dependents(owner: &Uid, key: &ObjectKey) -> Dependents {
 
 /// Whether the uid and owner indexes hold the same for both.
 fn same_references(a: &Object, b: &Object) -> bool {
-    let (a, b) = (a.metadata(), b.metadata());
+    let a = a.metadata();
+    let b = b.metadata();
     a.uid == b.uid && a.owner_references.iter().map(|o| &o.uid).eq(b.owner_references.iter().map(|o| &o.uid))
 }
 
@@ -356,7 +357,8 @@ fn value_of<'a>(object: &'a Object, attribute: &str) -> &'a str {
 impl AttributeIndex {
     /// Adds a key that the value lacks.
     fn insert(&mut self, value: &str, key: &ObjectKey) {
-        let (value, name) = (ValueKey::copied(value), (key.namespace.clone(), key.name.clone()));
+        let value = ValueKey::copied(value);
+        let name = (key.namespace.clone(), key.name.clone());
         let Some(holders) = self.keys.get_mut(&value) else {
             self.keys.insert(value, Holders::One(Arc::new(name)));
             return;

@@ -28,7 +28,8 @@ impl<const WORDS: usize> SortKey<WORDS> {
     }
 
     fn with(text: &str, whole: impl FnOnce() -> Arc<str>) -> Self {
-        let (mut head, length) = ([[0_u8; 8]; WORDS], text.len().min(WORDS * 8));
+        let mut head = [[0_u8; 8]; WORDS];
+        let length = text.len().min(WORDS * 8);
         head.as_flattened_mut()[..length].copy_from_slice(&text.as_bytes()[..length]);
         let is_ambiguous = length < text.len() || text.as_bytes().last() == Some(&0);
         Self { head: head.map(u64::from_be_bytes), whole: is_ambiguous.then(whole) }

@@ -95,7 +95,8 @@ impl Store {
     ///
     /// Such a store skips revisions, so [`View::snapshot`] does not work for it.
     pub fn mirror(&mut self, revision: Revision, time: Timestamp, objects: Vec<(ObjectKey, Option<Arc<Object>>)>) {
-        let (before, window) = (self.root.revision, Arc::make_mut(&mut self.window));
+        let before = self.root.revision;
+        let window = Arc::make_mut(&mut self.window);
         self.time = self.time.max(time);
         self.cache.expire(self.time);
         if !objects.is_empty() {

@@ -65,7 +65,8 @@ struct ResourceWindow {
 impl Window {
     /// A window that starts at a root.
     pub(crate) fn starting_at(root: &Root, time: Timestamp, compacted: Revision) -> Self {
-        let (revision, pools) = (root.revision, root.pools.clone());
+        let revision = root.revision;
+        let pools = root.pools.clone();
         let step = Step { revision, time, root: None, pools, replaced: Vec::new(), bytes: 0 };
         Self { steps: Vector::unit(Arc::new(step)), changes: OrdMap::new(), compacted, bytes: 0 }
     }
@@ -73,8 +74,10 @@ impl Window {
     /// Takes the latest root to its next revision, and keeps the changes.
     pub(crate) fn advance(&mut self, root: &mut Root, time: Timestamp, edits: Edits) {
         let revision = Revision(root.revision.0 + 1);
-        (root.revision, root.pools) = (revision, edits.pools.clone());
-        let (mut replaced, mut bytes) = (Vec::with_capacity(edits.objects.len()), STEP_OVERHEAD);
+        root.revision = revision;
+        root.pools = edits.pools.clone();
+        let mut replaced = Vec::with_capacity(edits.objects.len());
+        let mut bytes = STEP_OVERHEAD;
         for (key, new) in edits.objects {
             let last_change = root.table(&key.resource).map_or(Revision(0), |table| table.last_change);
             let old = root.replace(&key, new.clone(), revision);
@@ -137,7 +140,8 @@ impl Window {
             root.undo(&replaced.key, replaced.object.clone(), replaced.last_change);
         }
         let step = &self.steps[wanted];
-        (root.revision, root.pools) = (revision, step.pools.clone());
+        root.revision = revision;
+        root.pools = step.pools.clone();
         Ok((root, step.time))
     }
 

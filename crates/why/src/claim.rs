@@ -9,7 +9,8 @@ use crate::value::{Reported, scope, word};
 use crate::{Role, Sight};
 
 pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
-    let (name, volume) = (claim.metadata().name(), claim.spec().volume_name());
+    let name = claim.metadata().name();
+    let volume = claim.spec().volume_name();
     if claim.metadata().deletion_timestamp().is_some()
         && let Some(user) = user(sight, claim)
     {
@@ -105,7 +106,8 @@ fn spare_node(sight: &Sight<'_>) -> Option<String> {
 }
 
 fn pending(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
-    let (name, class_name) = (claim.metadata().name(), claim.spec().storage_class_name().unwrap_or_default());
+    let name = claim.metadata().name();
+    let class_name = claim.spec().storage_class_name().unwrap_or_default();
     match (sight.object(STORAGE_CLASSES, "", class_name), sight.warning(claim.json())) {
         (Ok(None), _) if !class_name.is_empty() => Finding::failing(format!(
             "Claim {name} needs the StorageClass {class_name}, which does not exist."

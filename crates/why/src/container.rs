@@ -122,7 +122,8 @@ impl Examined<'_> {
     }
 
     fn waiting(&self, waiting: ContainerStateWaiting<'_>) -> Finding {
-        let (name, said) = (self.name, waiting.said());
+        let name = self.name;
+        let said = waiting.said();
         match waiting.reason() {
             "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => self.without_image(said),
             "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" | "PostStartHookError" => {
@@ -204,7 +205,8 @@ impl Examined<'_> {
     }
 
     fn lacks_accounts_secrets(&self) -> bool {
-        let (namespace, spec) = (self.pod.metadata().namespace(), self.pod.spec());
+        let namespace = self.pod.metadata().namespace();
+        let spec = self.pod.spec();
         let Ok(Some(account)) = self.sight.object(SERVICE_ACCOUNTS, namespace, spec.service_account_name()) else {
             return false;
         };
@@ -213,7 +215,8 @@ impl Examined<'_> {
 
     /// The node's message names a missing object, so this rule reads no Secret.
     fn cannot_start(&self, said: &str) -> Finding {
-        let (name, scope) = (self.name, scope(self.pod.json()));
+        let name = self.name;
+        let scope = scope(self.pod.json());
         for (kind, create) in [("Secret", "secret generic"), ("ConfigMap", "configmap")] {
             let lower = kind.to_lowercase();
             let missing =
@@ -328,7 +331,8 @@ impl Examined<'_> {
 
     /// One container's exit restarts the pod, and the node kills the others. The Event names that container; without it, the rules do.
     fn restarted_with_all(&self, end: ContainerStateTerminated<'_>) -> Finding {
-        let (name, code) = (self.name, end.exit_code());
+        let name = self.name;
+        let code = end.exit_code();
         let is_cause = match self.events.iter().map(Event).find(|event| event.reason() == RESTARTING_ALL) {
             Some(event) => events_of(self.status, std::slice::from_ref(event.json())).next().is_some(),
             None => self.spec.restart_policy_rules().any(|rule| rule.action() == "RestartAllContainers"),
@@ -362,7 +366,8 @@ impl Examined<'_> {
     }
 
     fn exited(&self, end: ContainerStateTerminated<'_>) -> Finding {
-        let (container, code) = (self.name, end.exit_code());
+        let container = self.name;
+        let code = end.exit_code();
         if code == 0 {
             return Finding::failing(format!(
                 "Container {container} ends successfully, and its restart policy starts it again each time."

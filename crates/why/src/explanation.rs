@@ -145,7 +145,8 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
     }
     let timeline = history::timeline(sight, &involved);
     let namespace = (!key.namespace.is_empty()).then(|| key.namespace.to_string());
-    let (now, unread) = (sight.now.rfc3339(), sight.unread());
+    let now = sight.now.rfc3339();
+    let unread = sight.unread();
     Ok(Explanation {
         subject,
         namespace,

@@ -130,7 +130,8 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
         }
     }
     if let Ok(Some(node)) = sight.object(NODES, "", pod.spec().node_name()) {
-        let (ready, created) = (Node(&node).ready(), Node(&node).metadata().creation_timestamp());
+        let ready = Node(&node).ready();
+        let created = Node(&node).metadata().creation_timestamp();
         let at = ready.last_transition_time().filter(|at| Some(*at - NODE_START) > created);
         add(at, &node, &format!("Ready became {}", ready.status()));
     }

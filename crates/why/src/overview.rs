@@ -154,9 +154,11 @@ fn tally(sight: &Sight<'_>, mut objects: Vec<&Arc<Object>>, is_well: impl Fn(&Ob
 }
 
 fn node_ports(service: &Object) -> Vec<NodePort> {
-    let (key, service) = (service.key(), service.fields(Fields::Only(&[("spec", Fields::All)])));
+    let key = service.key();
+    let service = service.fields(Fields::Only(&[("spec", Fields::All)]));
     let ports = Service(&service).spec().ports().filter_map(|port| {
-        let (namespace, name) = (key.namespace.to_string(), key.name.to_string());
+        let namespace = key.namespace.to_string();
+        let name = key.name.to_string();
         Some(NodePort {
             namespace,
             name,

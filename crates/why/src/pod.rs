@@ -59,7 +59,8 @@ fn examine(sight: &Sight<'_>, pod: &Object) -> Finding {
 }
 
 pub(crate) fn find(sight: &Sight<'_>, pod: Pod<'_>) -> Finding {
-    let (status, node) = (pod.status(), pod.spec().node_name());
+    let status = pod.status();
+    let node = pod.spec().node_name();
     let has_ended = pod.is_terminal();
     if !has_ended && let Some(finding) = without_node(sight, node) {
         // No other node can take over a pod with a local volume.
@@ -212,7 +213,8 @@ fn without_room(sight: &Sight<'_>, pod: Pod<'_>) -> Option<Finding> {
 }
 
 fn unscheduled(pod: Pod<'_>) -> Finding {
-    let (spec, scheduled) = (pod.spec(), pod.status().conditions().of_type("PodScheduled"));
+    let spec = pod.spec();
+    let scheduled = pod.status().conditions().of_type("PodScheduled");
     if let Some(gate) = spec.scheduling_gates().next().map(PodSchedulingGate::name) {
         return Finding::waiting(format!("The scheduling gate {gate} holds the pod."));
     }

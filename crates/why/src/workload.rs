@@ -13,7 +13,8 @@ use crate::{Sight, pod};
 
 /// The pods that a workload wants, and those that are present, available and up to date.
 fn counts(kind: &str, workload: Workload<'_>) -> [i64; 4] {
-    let (replicas, status) = (workload.spec().replicas().unwrap_or(0), workload.status());
+    let replicas = workload.spec().replicas().unwrap_or(0);
+    let status = workload.status();
     match kind {
         "DaemonSet" => [
             status.desired_number_scheduled(),
@@ -44,7 +45,9 @@ pub fn is_rolled_out(kind: &str, object: &Value) -> bool {
 
 /// A Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet.
 pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
-    let (kind, spec, status) = (AnyObject(workload.json()).kind(), workload.spec(), workload.status());
+    let kind = AnyObject(workload.json()).kind();
+    let spec = workload.spec();
+    let status = workload.status();
     if status.observed_generation() < workload.metadata().generation() {
         let waiting =
             || Finding::waiting(format!("The controller has not acted on the last change of the {kind} yet."));
@@ -121,8 +124,8 @@ pub(crate) fn job(sight: &Sight<'_>, job: Job<'_>) -> Finding {
     if job.status().conditions().of_type("Complete").is_true() {
         return Finding::healthy("The Job has completed.");
     }
-    let (failed, worst) =
-        (job.status().conditions().of_type("Failed"), pod::worst(sight, &sight.owned(PODS, job.json())));
+    let failed = job.status().conditions().of_type("Failed");
+    let worst = pod::worst(sight, &sight.owned(PODS, job.json()));
     if failed.is_true() {
         let end = format!("The Job has failed for good: {}.", failed.said());
         return match worst.filter(|finding| finding.weight == Weight::Broken && failed.reason() != "DeadlineExceeded") {

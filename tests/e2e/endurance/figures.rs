@@ -48,7 +48,8 @@ pub(super) struct Figures {
 
 impl Figures {
     pub(super) fn begin() -> Self {
-        let (kept, began) = (Arc::<Kept>::default(), Instant::now());
+        let kept = Arc::<Kept>::default();
+        let began = Instant::now();
         let looking = Arc::clone(&kept);
         let thread = thread::spawn(move || {
             while !looking.ended.load(Ordering::Relaxed) {

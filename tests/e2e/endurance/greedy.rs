@@ -56,7 +56,8 @@ impl Greed {
     }
 
     pub(super) fn daemon_set(self) -> Value {
-        let (name, labels) = (self.name(), json!({"app": "greedy", "takes": self.name()}));
+        let name = self.name();
+        let labels = json!({"app": "greedy", "takes": self.name()});
         let mount = json!({"name": "scratch", "mountPath": "/scratch"});
         let container = json!({"name": "main", "image": super::pods::image(name), "volumeMounts": [mount]});
         let spec = json!({"containers": [container], "volumes": [{"name": "scratch", "emptyDir": {}}],

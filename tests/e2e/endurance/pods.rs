@@ -144,7 +144,8 @@ pub(super) async fn follow(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
         let followed = server.stream(&format!("{PODS}/{pod}/log?follow=true&tailLines=5")).await;
         let Some(response) = followed.ok().filter(|response| response.status() == 200) else { continue };
         shared.count("logs followed");
-        let (mut body, mut text) = (response.into_body(), Vec::new());
+        let mut body = response.into_body();
+        let mut text = Vec::new();
         let end = Instant::now() + FOLLOWED_MAX.mul_f64(rng.f64());
         while shared.phase() == Phase::Load
             && let Ok(Some(Ok(frame))) = timeout(end.saturating_duration_since(Instant::now()), body.frame()).await
@@ -173,7 +174,8 @@ pub(super) async fn heal(shared: &Shared) -> Result<(), String> {
         let answer = shared.servers[0].get(&path).await;
         let found = answer.as_ref().ok().and_then(|answer| serde_json::from_str::<Value>(&answer.text).ok());
         let is_whole = found.is_some_and(|found| {
-            let (spec, status) = (&found["spec"], &found["status"]);
+            let spec = &found["spec"];
+            let status = &found["status"];
             let copies = [&status["replicas"], &status["updatedReplicas"], &status["readyReplicas"]];
             status["observedGeneration"] == found["metadata"]["generation"]
                 && copies.iter().all(|copies| **copies == spec["replicas"])

@@ -15,7 +15,8 @@ pub(super) async fn read(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String
     let paths = [format!("{COLLECTION}/{NAME}"), COLLECTION.to_owned(), format!("{COLLECTION}?resourceVersion=0")];
     while shared.phase() == Phase::Load {
         shared.rest(Duration::from_millis(10)).await;
-        let (server, path) = (shared.server(&mut rng), &paths[rng.usize(..paths.len())]);
+        let server = shared.server(&mut rng);
+        let path = &paths[rng.usize(..paths.len())];
         match server.get(path).await {
             Ok(answer) if answer.code == 200 && answer.text.contains(NAME) => shared.count("reads"),
             Ok(answer) if answer.code < 500 && answer.code != 429 => {

@@ -95,7 +95,9 @@ impl Watcher {
         }
         let items = list["items"].as_array().into_iter().flatten();
         self.objects = items.filter_map(|item| Some((name(item)?, self::revision(item)?))).collect();
-        (self.begin, self.position, self.heard) = (revision, revision, Instant::now());
+        self.begin = revision;
+        self.position = revision;
+        self.heard = Instant::now();
         self.due = self.due.split_off(&(revision + 1));
         self.told.clear();
         Ok(())
@@ -119,7 +121,8 @@ impl Watcher {
             return Ok(());
         }
         shared.count("watches begun");
-        let (mut body, mut text) = (response.into_body(), Vec::new());
+        let mut body = response.into_body();
+        let mut text = Vec::new();
         while shared.phase() < Phase::End {
             let frame = tokio::select! {
                 frame = timeout(SILENCE_MAX, body.frame()) => frame,
@@ -148,7 +151,8 @@ impl Watcher {
     /// The member says that it has forgotten the changes after the position.
     fn forgotten(&mut self, address: &str) -> Result<(), String> {
         if self.heard.elapsed() < KEPT {
-            let (position, ago) = (self.position, self.heard.elapsed());
+            let position = self.position;
+            let ago = self.heard.elapsed();
             return Err(format!("{address} has forgotten what came behind revision {position}, told {ago:?} ago"));
         }
         self.shared.count("watches that had to list anew");
@@ -158,7 +162,8 @@ impl Watcher {
 
     /// Takes an event. Whether the watch goes on.
     fn take(&mut self, event: &Value, address: &str) -> Result<bool, String> {
-        let (kind, object) = (event["type"].as_str().unwrap_or_default(), &event["object"]);
+        let kind = event["type"].as_str().unwrap_or_default();
+        let object = &event["object"];
         if kind == "ERROR" {
             if object["code"] == 410 {
                 self.forgotten(address)?;
@@ -191,7 +196,8 @@ impl Watcher {
                 }
             }
         }
-        (self.position, self.heard) = (revision, Instant::now());
+        self.position = revision;
+        self.heard = Instant::now();
         match self.due.first() {
             Some(missed) if *missed <= revision => {
                 Err(format!("{address} told of revision {revision} and not of {missed} before, behind {position}"))

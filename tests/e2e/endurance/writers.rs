@@ -169,7 +169,8 @@ impl Writer {
         let text = self.text();
         let item = &self.items[index];
         let path = format!("{}/{}", collection(), item.name);
-        let (revision, count) = (revision.to_string(), self.count.to_string());
+        let revision = revision.to_string();
+        let count = self.count.to_string();
         let change = json!({"apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": item.name, "resourceVersion": revision}, "data": {"count": count, "text": text}});
         let operations = json!([{"op": "replace", "path": "/metadata/resourceVersion", "value": revision},

@@ -31,7 +31,8 @@ impl Browser {
         let mut command = Command::new("sh");
         command.args(["-c", START]).env("HOME", home).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().expect("sh starts");
-        let (output, (sender, messages)) = (process.stdout.take().expect("it is piped"), channel());
+        let output = process.stdout.take().expect("it is piped");
+        let (sender, messages) = channel();
         std::thread::spawn(move || {
             let mut messages =
                 BufReader::new(output).split(0).map_while(|bytes| serde_json::from_slice(&bytes.ok()?).ok());

@@ -74,7 +74,8 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn joined(&self, token: &str, arguments: &[&str]) -> Self {
         let mut member = Self::elsewhere();
-        let (address, listen) = (self.address(), member.address.any_port());
+        let address = self.address();
+        let listen = member.address.any_port();
         let all = [&["join", &address, "--token", token, "--listen", &listen], arguments].concat();
         member.run_program(program(member.directory()), &all);
         member

@@ -149,7 +149,8 @@ impl Docker {
     #[track_caller]
     pub(crate) fn events(&self, kind: &str) -> Events {
         let heard = tempfile::NamedTempFile::new().expect("there is room for a temporary file");
-        let (node, event) = (format!("label=coracle.dev/node={}", self.node), format!("event={kind}"));
+        let node = format!("label=coracle.dev/node={}", self.node);
+        let event = format!("event={kind}");
         // From now on, though the client has yet to start.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970");
         let since = format!("{:.3}", now.as_secs_f64());

@@ -51,7 +51,8 @@ impl Embedded {
     /// The same, set up further: `set` is told the address that is the cluster's alone.
     #[track_caller]
     pub(crate) fn with(set: impl FnOnce(ClusterBuilder, Ipv4Addr) -> ClusterBuilder) -> Self {
-        let (user, address) = (User::new(), Address::claim());
+        let user = User::new();
+        let address = Address::claim();
         let mut builder = coracle::Cluster::builder().listen(SocketAddr::new(address.ip.into(), 0));
         for (name, bytes) in coracle_cli::BUILTIN_IMAGES {
             builder = builder.image(*name, *bytes);

@@ -89,7 +89,8 @@ impl Guest {
 
     /// Writes a file.
     pub(crate) fn write(mut self, file: &str, contents: &str) -> Self {
-        let (file, contents) = (self.text(file), self.text(contents));
+        let file = self.text(file);
+        let contents = self.text(contents);
         let _ = writeln!(self.steps, "(call $write {file} {contents})");
         self
     }

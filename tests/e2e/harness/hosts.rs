@@ -124,7 +124,8 @@ impl Hosts {
     /// Moves a host into a private network behind the hub, which hides it by NAT. `forwarded` is a port of the hub that leads to its API.
     #[track_caller]
     pub(crate) fn put_behind_nat(&self, host: usize, forwarded: Option<u16>) {
-        let (own, router) = (format!("192.168.{host}.2"), format!("192.168.{host}.1"));
+        let own = format!("192.168.{host}.2");
+        let router = format!("192.168.{host}.1");
         self.move_to(host, &own);
         ip(&["-n", &self.hub, "addr", "add", &format!("{router}/24"), "dev", "hub"]);
         ip(&["-n", &self.names[host], "route", "add", "default", "via", &router]);

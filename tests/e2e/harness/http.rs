@@ -140,7 +140,8 @@ impl Http {
         let request = request.header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==").body(Body::empty()).unwrap();
         self.runtime.block_on(async {
             let upgraded = hyper::upgrade::on(self.client.send(request).await.unwrap()).await.unwrap();
-            let (mut stream, mut frames) = (hyper_util::rt::TokioIo::new(upgraded), Vec::new());
+            let mut stream = hyper_util::rt::TokioIo::new(upgraded);
+            let mut frames = Vec::new();
             // A binary frame with a mask of zeros (RFC 6455, section 5.2).
             stream.write_all(&[&[0x82, 0x80 | message.len() as u8, 0, 0, 0, 0], message].concat()).await.unwrap();
             let end = tokio::time::timeout(std::time::Duration::from_mins(1), stream.read_to_end(&mut frames));

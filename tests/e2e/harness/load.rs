@@ -62,7 +62,8 @@ impl Load {
         let clients: Vec<_> = clients
             .into_iter()
             .map(|client| {
-                let (end, sender) = (Arc::clone(&end), sender.clone());
+                let end = Arc::clone(&end);
+                let sender = sender.clone();
                 thread::spawn(move || client.ask_until(&end, &sender))
             })
             .collect();
@@ -82,7 +83,8 @@ impl Load {
 
 impl Client {
     fn ask_until(&self, end: &OnceLock<String>, answered: &mpsc::Sender<()>) -> Answers {
-        let (mut answers, began) = (Answers::default(), Instant::now());
+        let mut answers = Answers::default();
+        let began = Instant::now();
         let mut connection = None;
         let mut more = MORE_MAX;
         loop {
@@ -129,7 +131,8 @@ impl Client {
         let closes = if self.connections == Connections::OneARequest { "connection: close\r\n" } else { "" };
         let request = format!("GET {} HTTP/1.1\r\nhost: express-api\r\n{closes}\r\n", self.path);
         stream.write_all(request.as_bytes()).map_err(|error| Broken { began: false, error })?;
-        let (mut answer, mut piece) = (Vec::new(), [0; 1024]);
+        let mut answer = Vec::new();
+        let mut piece = [0; 1024];
         while !is_whole(&answer) {
             let began = !answer.is_empty();
             let count = stream.read(&mut piece).map_err(|error| Broken { began, error })?;
@@ -173,7 +176,8 @@ fn is_whole(answer: &[u8]) -> bool {
 #[track_caller]
 pub(crate) fn count_answers(addresses: &[String], requests: usize) -> BTreeMap<String, usize> {
     let asking = addresses.iter().enumerate().map(|(index, address)| {
-        let (address, share) = (address.clone(), (requests + index) / addresses.len());
+        let address = address.clone();
+        let share = (requests + index) / addresses.len();
         thread::spawn(move || {
             let mut counts = BTreeMap::<String, usize>::new();
             for _ in 0..share {

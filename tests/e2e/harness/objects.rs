@@ -95,7 +95,8 @@ impl User {
 
     #[track_caller]
     pub(crate) fn create_deployment(&self, name: &str, image: &str) {
-        let (labels, spec) = (json!({"app": name}), json!({"containers": [{"name": name, "image": image}]}));
+        let labels = json!({"app": name});
+        let spec = json!({"containers": [{"name": name, "image": image}]});
         let template = json!({"metadata": {"labels": labels}, "spec": spec});
         let spec = json!({"selector": {"matchLabels": labels}, "template": template});
         self.create(&format!("deployment/{name}"), json!({"spec": spec}));

@@ -45,7 +45,8 @@ impl Redis {
     /// Starts the process again, without its keys.
     #[track_caller]
     pub(crate) fn resume(&mut self) {
-        let (ip, [port, tls_port]) = (self.address.ip, PORTS);
+        let ip = self.address.ip;
+        let [port, tls_port] = PORTS;
         let settings = format!(
             "bind {ip}\nport {port}\nrequirepass {PASSWORD}\nsave \"\"\n\
              tls-port {tls_port}\ntls-cert-file ca.crt\ntls-key-file tls.key\ntls-auth-clients no\n"
@@ -74,7 +75,8 @@ impl Redis {
     /// A cluster with the Service, the Secrets `plain` and `secure` with its URLs, and the ConfigMap `redis` with its certificate.
     #[track_caller]
     pub(crate) fn cluster(&self, set: impl FnOnce(coracle::ClusterBuilder) -> coracle::ClusterBuilder) -> Embedded {
-        let (ip, [port, tls_port]) = (self.address.ip, PORTS);
+        let ip = self.address.ip;
+        let [port, tls_port] = PORTS;
         let both = move |context: Context| async move {
             tokio::try_join!(relay(context.clone(), ip, port), relay(context, ip, tls_port)).map(drop)
         };

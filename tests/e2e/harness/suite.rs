@@ -212,7 +212,8 @@ impl Run {
             ended.sort_unstable_by(|a, b| b.cmp(a));
             let _ = writeln!(std::io::stdout(), "    took  began at  test");
             for (took, began, name) in &*ended {
-                let (took, began) = (took.as_secs_f64(), began.duration_since(first).as_secs_f64());
+                let took = took.as_secs_f64();
+                let began = began.duration_since(first).as_secs_f64();
                 let _ = writeln!(std::io::stdout(), "{took:6.1} s  {began:6.1} s  {name}");
             }
         }

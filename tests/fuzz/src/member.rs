@@ -53,7 +53,8 @@ pub(crate) fn messages() -> Vec<Message> {
 /// Those messages, and member 1's share of them as steps.
 fn talk() -> (Vec<Message>, Vec<u8>) {
     let mut members = [member(1), member(2), member(3)];
-    let (mut said, mut steps) = (Vec::new(), Vec::new());
+    let mut said = Vec::new();
+    let mut steps = Vec::new();
     let mut waiting: Vec<(usize, MemberId, Message)> = Vec::new();
     let mut now = Now::default();
     for round in 0..200 {

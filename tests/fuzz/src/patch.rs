@@ -17,7 +17,8 @@ const ESCAPED: usize = 6;
 /// The bytes are two JSON texts with a zero between them: the target, and the patch.
 pub fn run(bytes: &[u8]) {
     let Some(middle) = bytes.iter().position(|byte| *byte == 0) else { return };
-    let (value, patch) = (&bytes[..middle], &bytes[middle + 1..]);
+    let value = &bytes[..middle];
+    let patch = &bytes[middle + 1..];
     let (Ok(value), Ok(patch)) = (serde_json::from_slice::<Value>(value), serde_json::from_slice::<Value>(patch))
     else {
         return;

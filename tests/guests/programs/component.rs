@@ -49,7 +49,8 @@ fn get(url: &str) -> Result<String, ErrorCode> {
     let pending = outgoing_handler::handle(request, None)?;
     pending.subscribe().block();
     let response = pending.get().unwrap().unwrap()?;
-    let (body, mut text) = (response.consume().unwrap(), String::new());
+    let body = response.consume().unwrap();
+    let mut text = String::new();
     body.stream().unwrap().read_to_string(&mut text).unwrap();
     Ok(format!("{} {text}", response.status()))
 }

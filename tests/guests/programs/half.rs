@@ -9,7 +9,8 @@ struct Half;
 impl wasip2::exports::http::incoming_handler::Guest for Half {
     fn handle(request: IncomingRequest, out: ResponseOutparam) {
         let response = OutgoingResponse::new(Fields::new());
-        let (asked, body) = (request.consume().unwrap(), response.body().unwrap());
+        let asked = request.consume().unwrap();
+        let body = response.body().unwrap();
         ResponseOutparam::set(out, Ok(response));
         body.write().unwrap().blocking_write_and_flush(b"half").unwrap();
         asked.stream().unwrap().blocking_read(1).unwrap();

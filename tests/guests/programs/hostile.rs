@@ -15,7 +15,8 @@ unsafe extern "C" {
 const UP: &str = "../../../..";
 
 fn link(target: &str, path: &str) {
-    let (target, path) = (CString::new(target).unwrap(), CString::new(path).unwrap());
+    let target = CString::new(target).unwrap();
+    let path = CString::new(path).unwrap();
     // SAFETY: both are texts with an end.
     let _ = unsafe { symlink(target.as_ptr(), path.as_ptr()) };
 }
@@ -89,7 +90,8 @@ fn swap(rounds: u32, outside: &str) {
 
 /// Reads there meanwhile.
 fn look(rounds: u32) {
-    let (mut inside, mut outside) = (0, 0);
+    let mut inside = 0;
+    let mut outside = 0;
     for _ in 0..rounds {
         match fs::read_to_string("/data/spot/secret").as_deref() {
             Ok("inside") => inside += 1,

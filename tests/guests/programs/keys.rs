@@ -84,7 +84,8 @@ fn said(bucket: &store::Bucket, words: &[&str]) -> String {
 }
 
 fn all_keys(bucket: &store::Bucket) -> Result<Vec<String>, store::Error> {
-    let (mut keys, mut cursor) = (Vec::new(), None);
+    let mut keys = Vec::new();
+    let mut cursor = None;
     loop {
         let page = bucket.list_keys(cursor)?;
         keys.extend(page.keys);

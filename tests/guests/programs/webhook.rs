@@ -11,7 +11,8 @@ struct Webhook;
 
 impl Guest for Webhook {
     fn handle(request: IncomingRequest, out: ResponseOutparam) {
-        let (asked, mut review) = (request.consume().unwrap(), String::new());
+        let asked = request.consume().unwrap();
+        let mut review = String::new();
         asked.stream().unwrap().read_to_string(&mut review).unwrap();
         // AdmissionReview v1beta1 needs no uid in its response, so the guest needs no JSON parser.
         let allowed = !review.contains("forbidden");

@@ -40,7 +40,8 @@ async fn main() -> ExitCode {
     say(&format!("express-api {version} is starting"));
     let setting = |name| var(name).map_err(|_| format!("the environment variable {name} is not set"));
     let connected = setting("DB_HOST").and_then(|host| {
-        let (user, password) = (setting("DB_USER")?, setting("DB_PASSWORD")?);
+        let user = setting("DB_USER")?;
+        let password = setting("DB_PASSWORD")?;
         let is_known = (user.as_str(), password.as_str()) == ACCOUNT;
         let refused = || format!("{host}: password authentication failed for user \"{user}\"");
         if is_known { Ok(format!("connected to {host} as {user}")) } else { Err(refused()) }

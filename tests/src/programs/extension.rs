@@ -65,7 +65,8 @@ async fn answer(request: Request<Incoming>, is_front_proxy: bool) -> hyper::Resu
             let mut asked = sent["request"].take();
             let mut objects = asked["objects"].take();
             for object in objects.as_array_mut().into_iter().flatten() {
-                (object["apiVersion"], object["via"]) = (asked["desiredAPIVersion"].clone(), "webhook".into());
+                object["apiVersion"] = asked["desiredAPIVersion"].clone();
+                object["via"] = "webhook".into();
             }
             sent["response"] =
                 json!({"uid": asked["uid"], "result": {"status": "Success"}, "convertedObjects": objects});

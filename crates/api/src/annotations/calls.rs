@@ -93,7 +93,9 @@ mod tests {
             assert_eq!(settings.set(annotation, good), Ok(()));
             assert!(settings.set(annotation, bad).is_err() && settings.set(annotation, "").is_err(), "{annotation}");
         }
-        let (timeout, fuel, memory) = (Duration::from_millis(1_500), Some(5_000_000), Some(1 << 20));
+        let timeout = Duration::from_millis(1_500);
+        let fuel = Some(5_000_000);
+        let memory = Some(1 << 20);
         assert_eq!(settings, CallSettings { reuse: InstanceReuse::Shared, timeout, fuel, memory });
     }
 }

@@ -124,7 +124,8 @@ impl AllowedHosts {
     }
 
     fn naming(&self, host: &str) -> impl Iterator<Item = &Entry> {
-        let (address, name) = (address(host), host.to_ascii_lowercase());
+        let address = address(host);
+        let name = host.to_ascii_lowercase();
         self.0.iter().filter(move |entry| match &entry.host {
             Host::Any => true,
             Host::Address(own) => address == Some(*own),

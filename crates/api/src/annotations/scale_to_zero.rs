@@ -59,7 +59,8 @@ impl Scaled {
         let value = object.value(None);
         let annotation = |name: &str| value["metadata"]["annotations"][name].as_str();
         let status = |name: &str| value["status"][name].as_i64().unwrap_or(0);
-        let (replicas, generation) = (value["spec"]["replicas"].as_i64()?, object.metadata().generation);
+        let replicas = value["spec"]["replicas"].as_i64()?;
+        let generation = object.metadata().generation;
         Some(Self {
             idle_time: idle_time(annotation(ANNOTATION)?).ok()?,
             key: object.key().clone(),

@@ -69,14 +69,16 @@ fn difference(schema: &Schema, spec: Spec<'_>, old: Option<&Value>, new: Option<
     let mut out = match parts {
         Parts::Leaf => return Difference::leaf(old, new),
         Parts::Fields(_) | Parts::Entries(_) => {
-            let (old_map, new_map) = (old.and_then(Value::as_object), new.and_then(Value::as_object));
+            let old_map = old.and_then(Value::as_object);
+            let new_map = new.and_then(Value::as_object);
             if old_map.is_none_or(Map::is_empty) && new_map.is_none_or(Map::is_empty) {
                 return Difference::leaf(old, new);
             }
             maps(schema, parts, old_map, new_map)
         }
         Parts::Members | Parts::Items(..) => {
-            let (old_list, new_list) = (old.and_then(Value::as_array), new.and_then(Value::as_array));
+            let old_list = old.and_then(Value::as_array);
+            let new_list = new.and_then(Value::as_array);
             if old_list.is_none_or(Vec::is_empty) && new_list.is_none_or(Vec::is_empty) {
                 return Difference::leaf(old, new);
             }
@@ -160,7 +162,8 @@ fn lists(
         _ => Difference::leaf(old, new),
     };
     let mut out = Difference::default();
-    let (mut old, mut new) = (old, new);
+    let mut old = old;
+    let mut new = new;
     while let Some(element) = old.first().into_iter().chain(new.first()).map(|(element, _)| element).min() {
         let old_group = take_group(&mut old, element);
         let new_group = take_group(&mut new, element);

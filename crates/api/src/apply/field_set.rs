@@ -103,7 +103,8 @@ impl FieldSet {
             return self;
         }
         let mut nodes = Vec::with_capacity(self.nodes.len().max(other.nodes.len()));
-        let (mut left, mut right) = (self.nodes.into_iter().peekable(), other.nodes.into_iter().peekable());
+        let mut left = self.nodes.into_iter().peekable();
+        let mut right = other.nodes.into_iter().peekable();
         while let (Some(ours), Some(theirs)) = (left.peek(), right.peek()) {
             let order = ours.element.cmp(&theirs.element);
             let ours = if order == Ordering::Greater { None } else { left.next() };
@@ -315,7 +316,8 @@ mod tests {
 
         /// Every path: at each level the members first, then the children, as Kubernetes lists conflicts.
         fn paths(&self) -> Vec<Vec<PathElement>> {
-            let (mut out, mut prefix) = (Vec::new(), Vec::new());
+            let mut out = Vec::new();
+            let mut prefix = Vec::new();
             self.visit(&mut prefix, &mut |path| out.push(path.to_vec()));
             out
         }

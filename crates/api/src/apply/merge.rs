@@ -77,7 +77,8 @@ fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Valu
     };
     let mut out = Vec::with_capacity(live.len().max(config.len()));
     let mut shared = config_keys.iter().filter(|key| known.contains_key(key)).peekable();
-    let (mut behind, mut ahead) = (live_keys.iter().zip(live).peekable(), config_keys.iter().zip(config).peekable());
+    let mut behind = live_keys.iter().zip(live).peekable();
+    let mut ahead = config_keys.iter().zip(config).peekable();
     loop {
         match (behind.peek(), ahead.peek()) {
             (None, None) => return out,

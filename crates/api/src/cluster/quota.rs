@@ -70,7 +70,8 @@ struct Scope {
 
 impl From<Value> for Quota {
     fn from(quota: Value) -> Self {
-        let (spec, mut names) = (&quota["spec"], BTreeMap::<_, BTreeSet<_>>::new());
+        let spec = &quota["spec"];
+        let mut names = BTreeMap::<_, BTreeSet<_>>::new();
         for name in spec["hard"].as_object().into_iter().flat_map(serde_json::Map::keys) {
             if let Some(resource) = resource_of(name) {
                 names.entry(resource).or_default().insert(name.clone());
@@ -135,7 +136,8 @@ impl Usage {
     }
 
     fn add_pod(&mut self, pod: &Value) {
-        let (spec, status) = (&pod["spec"], &pod["status"]);
+        let spec = &pod["spec"];
+        let status = &pod["status"];
         let lifetime = if spec["activeDeadlineSeconds"].is_null() { "NotTerminating" } else { "Terminating" };
         let effort = if status["qosClass"] == "BestEffort" { "BestEffort" } else { "NotBestEffort" };
         let crossing = crosses_namespaces(&spec["affinity"]).then_some("CrossNamespacePodAffinity");
@@ -210,7 +212,8 @@ fn crosses_namespaces(affinity: &Value) -> bool {
 ///
 /// During a resize a container or pod counts with the larger of its spec and its status. Pass null as `status` for the spec alone.
 pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
-    let (spec, status) = (PodSpec(spec), PodStatus(status));
+    let spec = PodSpec(spec);
+    let status = PodStatus(status);
     let larger = |wanted: ResourceRequirements<'_>, actual: ResourceRequirements<'_>| {
         let mut larger = amounts(ResourceList(&wanted.json()[list]));
         for (name, amount) in &mut larger {

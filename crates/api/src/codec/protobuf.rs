@@ -229,7 +229,8 @@ fn entry(
     payload: &Payload<'_>,
     depth: u32,
 ) -> Result<(String, Value), ProtobufError> {
-    let (mut key, mut found) = (String::new(), None);
+    let mut key = String::new();
+    let mut found = None;
     let mut reader = Reader::new(payload.message(name)?);
     while let Some((number, payload)) = reader.next()? {
         match number {
@@ -291,7 +292,8 @@ fn value(
 
 /// `JSONSchemaPropsOrBool` has a boolean (1) and a schema (2). The other two have a schema (1) or a list (2).
 fn object_or(schema: &Schema, id: TypeId, name: &str, message: &[u8], depth: u32) -> Result<Value, ProtobufError> {
-    let (mut found, mut reader) = (Value::Null, Reader::new(message));
+    let mut found = Value::Null;
+    let mut reader = Reader::new(message);
     while let Some((number, payload)) = reader.next()? {
         found = match (number, &payload) {
             (1, Payload::Varint(allows)) => Value::Bool(*allows != 0),
@@ -317,7 +319,9 @@ fn quantity(message: &[u8]) -> Result<String, ProtobufError> {
 }
 
 fn int_or_string(message: &[u8]) -> Result<Value, ProtobufError> {
-    let (mut is_text, mut number, mut text) = (false, 0, "");
+    let mut is_text = false;
+    let mut number = 0;
+    let mut text = "";
     let mut reader = Reader::new(message);
     while let Some((field, payload)) = reader.next()? {
         match field {
@@ -335,7 +339,8 @@ fn time(message: &[u8], digits: usize) -> Result<Value, ProtobufError> {
     if message.is_empty() {
         return Ok(Value::Null);
     }
-    let (mut seconds, mut nanos) = (0_i64, 0_i64);
+    let mut seconds = 0_i64;
+    let mut nanos = 0_i64;
     let mut reader = Reader::new(message);
     while let Some((number, payload)) = reader.next()? {
         match number {

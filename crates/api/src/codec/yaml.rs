@@ -140,7 +140,9 @@ fn read_all(
     take: &mut dyn FnMut(Document) -> Result<(), YamlError>,
 ) -> Result<(), YamlError> {
     let text = decode(bytes)?;
-    let (mut budget, mut next, mut number) = (Budget::new(nodes, text.len()), Position::START, 1);
+    let mut budget = Budget::new(nodes, text.len());
+    let mut next = Position::START;
+    let mut number = 1;
     let pieces = parts(&text).flat_map(|part| match json_objects(part) {
         Some(objects) => objects.into_iter().map(|object| (object, true)).collect(),
         None => vec![(part, false)],
@@ -184,7 +186,8 @@ fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, YamlError> {
 /// Cuts a text before each line `---`, which ends a document wherever it stands. A directive stays with its document.
 fn parts(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
-        let (mut length, mut has_directive) = (0, false);
+        let mut length = 0;
+        let mut has_directive = false;
         for line in text.split_inclusive('\n') {
             let is_marker = line.strip_prefix("---").is_some_and(|rest| rest.chars().next().is_none_or(is_blank));
             if is_marker && length > 0 && !has_directive {

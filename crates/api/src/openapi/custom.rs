@@ -40,7 +40,8 @@ pub(super) fn add(
         schema["x-kubernetes-selectable-fields"] = paths.map(|path| json!({"fieldPath": path})).collect();
     }
     let name = |kind: &str| type_name(&resource.gvk.group_version, kind);
-    let (list_kind, plural) = (definition.accepted_name("listKind"), &resource.group_resource.resource);
+    let list_kind = definition.accepted_name("listKind");
+    let plural = &resource.group_resource.resource;
     let mut list = json!({
         "description": format!("{list_kind} is a list of {kind}"),
         "type": "object",

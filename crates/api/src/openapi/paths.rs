@@ -36,7 +36,8 @@ struct Target<'a> {
 pub(super) fn add(registry: &Registry, resource: &Resource, paths: &mut Map<String, Value>, kinds: &mut Kinds) {
     let schema = registry.schema();
     let (type_name, list) = types_of(registry, resource, kinds);
-    let (type_name, list) = (type_name.as_str(), list.as_deref());
+    let type_name = type_name.as_str();
+    let list = list.as_deref();
     for name in [DELETE_OPTIONS, STATUS] {
         if let Some(id) = schema.find(name) {
             kinds.add(id, Some([String::new(), "v1".into(), short(name).into()]));

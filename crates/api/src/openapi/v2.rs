@@ -19,7 +19,9 @@ pub enum Encoding {
 
 /// The one document for all group versions. Only one v3 document at a time is in memory as a value.
 pub fn document(documents: &mut dyn Iterator<Item = Value>, server_version: &str, encoding: Encoding) -> Vec<u8> {
-    let (mut paths, mut definitions, mut defined) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut paths = Vec::new();
+    let mut definitions = Vec::new();
+    let mut defined = BTreeSet::new();
     let entry = |name: &str, value: &Value, out: &mut Vec<u8>| {
         let comma = if out.is_empty() { "" } else { "," };
         out.extend_from_slice(format!("{comma}{}:{value}", Value::from(name)).as_bytes());

@@ -90,7 +90,8 @@ impl Budget {
                 self.place(value.pointer(copy.from.as_str())?, copy.path.as_str())
             }
             PatchOperation::Move(moved) => {
-                let (from, to) = (moved.from.as_str(), moved.path.as_str());
+                let from = moved.from.as_str();
+                let to = moved.path.as_str();
                 self.shift(value, from)?;
                 self.shift(value, to)?;
                 // At the same depth as before or above it, the value fits as it did.

@@ -92,7 +92,8 @@ impl Definition {
     }
 
     fn read_versions(&self, spec: &Value) -> Vec<DefinedVersion> {
-        let (group, kind) = (&self.group_resource.group, self.accepted_name("kind"));
+        let group = &self.group_resource.group;
+        let kind = self.accepted_name("kind");
         let stored = list(&spec["versions"]).iter().find(|version| version["storage"] == true);
         let stored = stored.and_then(|version| version["name"].as_str()).unwrap_or_default();
         let hash = BASE64_STANDARD.encode(&Sha256::digest(format!("{group}/{stored}/{kind}"))[..8]);

@@ -38,9 +38,19 @@ pub(super) fn has(text: &str, name: &str) -> bool {
 fn row(line: &'static str, schema: &Schema) -> Resource {
     let mut cells = line.split('\t');
     let mut cell = || cells.next().unwrap_or_default();
-    let (group, version, plural, singular, kind) = (cell(), cell(), cell(), cell(), cell());
-    let (scope, short_names, categories, verbs, subresources) = (cell(), cell(), cell(), cell(), cell());
-    let (storage_version_hash, put_creates, stored_group) = (cell(), cell(), cell());
+    let group = cell();
+    let version = cell();
+    let plural = cell();
+    let singular = cell();
+    let kind = cell();
+    let scope = cell();
+    let short_names = cell();
+    let categories = cell();
+    let verbs = cell();
+    let subresources = cell();
+    let storage_version_hash = cell();
+    let put_creates = cell();
+    let stored_group = cell();
     let group_version = GroupVersion::builtin(group, version);
     Resource {
         group_resource: GroupResource::builtin(stored_group, plural),

@@ -22,7 +22,9 @@ use super::{Field, ListType, PatchStrategy, ProtoMember, Schema, Shape, Slot, Ty
 
 /// Finds the lines of each type, and reads no field yet.
 pub(super) fn index(text: &'static str) -> Schema {
-    let (mut names, mut starts, mut at) = (Vec::new(), Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut starts = Vec::new();
+    let mut at = 0;
     for line in text.split_inclusive('\n') {
         if line.starts_with(char::is_alphabetic) {
             names.push((full_name(line.split_ascii_whitespace().next().unwrap_or(line)), TypeId(starts.len() as u32)));

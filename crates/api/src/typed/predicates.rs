@@ -100,7 +100,8 @@ impl<'a> PodSpec<'a> {
     fn sources(self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let containers = move || self.init_and_main_containers().chain(self.ephemeral_containers());
         let projections = self.volumes().flat_map(|volume| volume.projected().sources());
-        let (lists, variables) = (containers().flat_map(Container::env_from), containers().flat_map(Container::env));
+        let lists = containers().flat_map(Container::env_from);
+        let variables = containers().flat_map(Container::env);
         let keys = variables.filter_map(|variable| variable.value_from().present());
         (self.volumes().map(|one| (one.config_map().name(), one.secret().secret_name())))
             .chain(projections.map(|one| (one.config_map().name(), one.secret().name())))

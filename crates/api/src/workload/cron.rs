@@ -106,7 +106,8 @@ impl Schedule {
 
     /// The runs after `last` and up to `now`, the latest first. A calendar goes back five years at most.
     pub fn due(&self, zone: &Zone, last: Timestamp, now: Timestamp) -> impl Iterator<Item = Timestamp> {
-        let (last, now) = (last.as_secs(), now.as_secs());
+        let last = last.as_secs();
+        let now = now.as_secs();
         let oldest = (last.div_euclid(60) + 1).max(now.div_euclid(60) - HORIZON);
         let up_to = move |second: i64| match &self.0 {
             Form::Every(period) => Some(second - (second - last).rem_euclid(*period)).filter(|run| *run > last),
@@ -151,7 +152,8 @@ impl Calendar {
 
     /// Where both the day and the weekday are restricted, either one is enough, as in POSIX cron.
     fn has_day(&self, local: DateTime) -> bool {
-        let (day, weekday) = (self.day.has(local.day()), self.weekday.has(local.weekday().to_sunday_zero_offset()));
+        let day = self.day.has(local.day());
+        let weekday = self.weekday.has(local.weekday().to_sunday_zero_offset());
         self.month.has(local.month())
             && if self.day.is_wildcard || self.weekday.is_wildcard { day && weekday } else { day || weekday }
     }
@@ -220,7 +222,8 @@ mod tests {
     /// The next three runs in local time. The search backwards must find the same ones.
     #[track_caller]
     fn runs(schedule: &str, zone: &str, after: &str) -> String {
-        let (schedule, zone) = (Schedule::parse(schedule).unwrap(), Zone::named(zone).unwrap());
+        let schedule = Schedule::parse(schedule).unwrap();
+        let zone = Zone::named(zone).unwrap();
         let start = Timestamp::parse(&format!("{after}:00Z")).unwrap();
         let runs: Vec<_> =
             std::iter::successors(Some(start), |at| schedule.next(&zone, start, *at)).skip(1).take(3).collect();
@@ -255,7 +258,8 @@ mod tests {
         #[test]
         fn no_schedule_and_no_time_makes_a_search_panic(text in "((\\*|[0-7]|[0-9*,/-]{1,4}) ){5}|@every -?[0-9]{1,16}h", last: i64, now: i64) {
             if let Ok(schedule) = Schedule::parse(&text) {
-                let (last, now) = (Timestamp::from_nanos(last), Timestamp::from_nanos(now));
+                let last = Timestamp::from_nanos(last);
+                let now = Timestamp::from_nanos(now);
                 assert!(schedule.next(&Zone::UTC, last, now).is_none_or(|run| run >= now));
                 assert!(schedule.due(&Zone::UTC, last, now).take(3).all(|run| last < run && run <= now));
             }

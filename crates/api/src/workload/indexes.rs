@@ -21,7 +21,8 @@ impl Indexes {
         if text.is_empty() {
             return Ok(Self::default());
         }
-        let (mut intervals, mut previous) = (Vec::new(), -1);
+        let mut intervals = Vec::new();
+        let mut previous = -1;
         let mut next = |word: &str| {
             let index: i64 =
                 word.parse().map_err(|_| format!("cannot convert string to integer for index: {word:?}"))?;

@@ -85,7 +85,8 @@ pub fn of_containers(spec: &Value, list: &str) -> Amounts {
 
 /// Source: <https://kubernetes.io/docs/concepts/workloads/pods/sidecar-containers/#resource-sharing-within-containers>.
 pub(crate) fn peak(spec: PodSpec<'_>, of: impl Fn(Container<'_>) -> Amounts) -> Amounts {
-    let (mut running, mut peak) = (Amounts::new(), Amounts::new());
+    let mut running = Amounts::new();
+    let mut peak = Amounts::new();
 
     for container in spec.init_containers() {
         let mut own = of(container);

@@ -63,8 +63,8 @@ impl Attributes {
     }
 
     pub(super) fn of_write(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Self {
-        let (operation, kind) =
-            (Operation::of_write(old), if old.is_some() { "UpdateOptions" } else { "CreateOptions" });
+        let operation = Operation::of_write(old);
+        let kind = if old.is_some() { "UpdateOptions" } else { "CreateOptions" };
         let param = |name: &str| context.request.param(name).filter(|value| !value.is_empty());
         let options = json!({"fieldManager": param("fieldManager"), "fieldValidation": param("fieldValidation")});
         let dry_run = context.request.query.iter().any(|(name, value)| name == "dryRun" && !value.is_empty());
@@ -124,7 +124,8 @@ impl Attributes {
             json!({"group": group_version.group, "version": group_version.version, "kind": kind})
         };
         let named = |resource: &Resource| {
-            let (of, plural) = (&resource.gvk.group_version, &resource.group_resource.resource);
+            let of = &resource.gvk.group_version;
+            let plural = &resource.group_resource.resource;
             json!({"group": of.group, "version": of.version, "resource": plural})
         };
         let stated = |text: &str| if text.is_empty() { Value::Null } else { text.into() };

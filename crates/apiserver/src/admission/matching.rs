@@ -178,7 +178,8 @@ impl Matcher {
 
     /// The version in which the rules cover a request. Without a `name`, a rule for some names includes it and does not exclude it.
     fn version<'a>(&self, target: Target<'a>, operation: Operation, name: Option<&str>) -> Option<&'a Resource> {
-        let (asked, subresource) = (target.resource, &target.path.subresource);
+        let asked = target.resource;
+        let subresource = &target.path.subresource;
         let is_equivalent = |other: &&Resource| {
             other.group_resource == asked.group_resource
                 && (subresource.is_empty() || other.subresource(subresource).is_some())

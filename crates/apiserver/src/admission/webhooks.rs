@@ -93,7 +93,8 @@ pub(super) fn mutate(
             Ok(Some(patch)) => {
                 let patched = webhook.patched(&versioned.object, &patch);
                 let mut note = named.clone();
-                (note["patch"], note["patchType"]) = (patch, "JSONPatch".into());
+                note["patch"] = patch;
+                note["patchType"] = "JSONPatch".into();
                 annotate(context, format!("{PATCH_ANNOTATION}/{place}"), &note.to_string());
                 patched.and_then(|patched| {
                     attributes.replace(context, matched, &patched).map_err(|status| webhook.bad_patch(&status.message))

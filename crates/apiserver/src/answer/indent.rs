@@ -3,7 +3,9 @@
 /// Two spaces a level, as `kubectl get --raw` and curl users see from Kubernetes.
 pub(super) fn indent(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
-    let (mut depth, mut in_text, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_text = false;
+    let mut escaped = false;
     let mut bytes = json.iter().peekable();
     while let Some(&byte) = bytes.next() {
         if in_text {

@@ -17,7 +17,8 @@ pub fn check_imports(options: &ServerOptions, view: &View, pod: &Uid, interfaces
     let pod = view.by_uid(pod).ok_or("the pod is gone")?;
     let namespace = &*pod.key().namespace;
     let account = Some(pod.attribute("spec.serviceAccountName")).filter(|name| !name.is_empty()).unwrap_or("default");
-    let (access, user) = (options.access(view), user_named(namespace, account));
+    let access = options.access(view);
+    let user = user_named(namespace, account);
     let asked = ResourceAttributes {
         verb: "use",
         group: "coracle.dev",
@@ -70,8 +71,10 @@ pub fn check_key_values(
     verb: &str,
     (namespace, name): (&str, &str),
 ) -> Result<(), Status> {
-    let (access, of) = (options.access(view), KEY_VALUES);
-    let (group, resource) = (&*of.group, &*of.resource);
+    let access = options.access(view);
+    let of = KEY_VALUES;
+    let group = &*of.group;
+    let resource = &*of.resource;
     let asked = ResourceAttributes { verb, group, resource, namespace, name, ..ResourceAttributes::default() };
     access.check(&effective_user(access, request)?, &Attributes::Resource(asked))
 }

@@ -52,7 +52,8 @@ mod tests {
     fn the_keys_are_where_the_issuer_is() {
         let configuration: serde_json::Value =
             serde_json::from_str(&configuration(crate::auth::service_account::ISSUER)).unwrap();
-        let (issuer, keys) = (configuration["issuer"].as_str().unwrap(), configuration["jwks_uri"].as_str().unwrap());
+        let issuer = configuration["issuer"].as_str().unwrap();
+        let keys = configuration["jwks_uri"].as_str().unwrap();
         assert_eq!(keys.strip_prefix(issuer), Some("/openid/v1/jwks"));
     }
 }

@@ -86,8 +86,10 @@ fn subject(spec: &Value) -> UserInfo {
 
 /// Validates the spec of an access review; `own` asks for the client itself, and a local one has a namespace.
 fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
-    let (mut causes, path) = (Causes::new(), FieldPath::new("spec"));
-    let (of_resource, of_path) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
+    let mut causes = Causes::new();
+    let path = FieldPath::new("spec");
+    let of_resource = &spec["resourceAttributes"];
+    let of_path = &spec["nonResourceAttributes"];
     let printed = || shown("authorization.v1.NonResourceAttributes", of_path);
     let at = path.child("nonResourceAttributes");
     if of_resource.is_object() && of_path.is_object() {
@@ -149,7 +151,8 @@ fn rules(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Result<Value, 
         return Err(Status::bad_request("no namespace on request"));
     }
     let (rules, errors) = authority.rules_for(user, namespace);
-    let (mut resources, mut paths) = (Vec::new(), Vec::new());
+    let mut resources = Vec::new();
+    let mut paths = Vec::new();
     for rule in rules {
         let value = rule.to_value();
         if !rule.resources.is_empty() {

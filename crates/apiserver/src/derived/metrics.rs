@@ -151,7 +151,8 @@ impl Question {
 
     /// The metrics of an object, if the request selects it.
     fn object(&self, of: &Object, usage: &NodeUsage, mut value: Value, view: &View) -> Option<Arc<Object>> {
-        let (namespace, name) = (&*of.key().namespace, &*of.key().name);
+        let namespace = &*of.key().namespace;
+        let name = &*of.key().name;
         if (!self.namespace.is_empty() && namespace != self.namespace) || (!self.name.is_empty() && name != self.name) {
             return None;
         }

@@ -52,7 +52,8 @@ impl Heartbeats {
     /// The Lease that a Node has after a heartbeat at this time.
     pub(crate) fn lease_of(view: &View, node: &Object, heard: Timestamp) -> Option<Arc<Object>> {
         let key = ObjectKey::new(LEASES, NAMESPACE, &node.key().name);
-        let (name, metadata) = (&*key.name, node.metadata());
+        let name = &*key.name;
+        let metadata = node.metadata();
         let uid = metadata.uid.as_ref()?.as_str();
         let mut value = json!({
             "metadata": {

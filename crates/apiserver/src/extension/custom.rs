@@ -131,7 +131,8 @@ fn deprecation(gvk: &Gvk, version: &Value, all: &[Value]) -> Option<String> {
 
 /// Unlike a built-in object, a custom object must state the `apiVersion` and the `kind` of its path.
 pub(crate) fn check_kind(meta: &TypeMeta, gvk: &Gvk, name: &str) -> Result<(), Status> {
-    let (stated, expected) = (&meta.api_version, gvk.api_version());
+    let stated = &meta.api_version;
+    let expected = gvk.api_version();
     if *stated != expected {
         let why =
             format!("the API version in the data ({stated}) does not match the expected API version ({expected})");

@@ -17,7 +17,8 @@ const SUMMARY_BYTES: usize = 30;
 
 /// The request's body as an object of its resource, in the form in which it is stored.
 pub(crate) fn object(context: &mut Context<'_>, validation: Strictness) -> Result<Value, Status> {
-    let (gvk, type_id) = (&context.resource.gvk, context.resource.type_id);
+    let gvk = &context.resource.gvk;
+    let type_id = context.resource.type_id;
     let mut decoded = read(context.registry, context.request, gvk, type_id, validation)?;
     context.warnings.extend(decoded.warnings);
     context.resource.to_stored(&mut decoded.value);
@@ -49,14 +50,16 @@ pub(crate) fn type_of(registry: &Registry, gvk: &Gvk) -> Result<TypeId, Status> 
 
 /// The `DeleteOptions` of the request's body, or of its query where it has no body.
 pub(crate) fn delete_options(context: &Context<'_>) -> Result<DeleteOptions, Status> {
-    let (request, schema) = (context.request, context.registry.schema());
+    let request = context.request;
+    let schema = context.registry.schema();
     let options = Gvk::builtin("meta.k8s.io", "v1", "DeleteOptions");
     let body = match &request.body {
         Body::Bytes(bytes) if !bytes.is_empty() => bytes,
         Body::Value(_) => &b""[..],
         _ => return DeleteOptions::from_query(request),
     };
-    let (type_id, value_of) = (type_of(context.registry, &options)?, |decoded: Decoded| decoded.value);
+    let type_id = type_of(context.registry, &options)?;
+    let value_of = |decoded: Decoded| decoded.value;
     let value = match (&request.body, body_media(request)?) {
         (Body::Value(body), _) => decode_value(schema, type_id, body, Strictness::Warn).map(value_of),
         (_, BodyMedia::Json) => decode_json(schema, type_id, body, Strictness::Warn).map(value_of),
@@ -156,7 +159,8 @@ pub(crate) fn unknown_format(accepted: &str) -> Status {
 
 /// 400: a body that does not match its kind.
 pub(crate) fn unreadable(gvk: &Gvk, error: &dyn std::fmt::Display) -> Status {
-    let (kind, version) = (&gvk.kind, &gvk.group_version.version);
+    let kind = &gvk.kind;
+    let version = &gvk.group_version.version;
     Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {error}"))
 }
 

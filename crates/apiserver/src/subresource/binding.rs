@@ -31,7 +31,8 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     let old = context.view.object(&pod_key).ok_or_else(|| Status::not_found(&PODS, &name))?;
     // The binding decodes only the fields that it reads or changes.
     let mut pod = old.outline();
-    let (mut metadata, mut spec) = (pod.child("metadata"), pod.child("spec"));
+    let mut metadata = pod.child("metadata");
+    let mut spec = pod.child("spec");
     check_pod(old, &spec, &binding)?;
     let claims = check_claims(context.view, old)?;
     let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
@@ -45,7 +46,8 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     let mut status = pod.value("status");
     status.as_object_mut().and_then(|status| status.remove("nominatedNodeName"));
     set_scheduled(&mut status, &metadata.value("generation"), &context.now.wall.rfc3339());
-    let (metadata, spec) = (metadata.into_text(), spec.into_text());
+    let metadata = metadata.into_text();
+    let spec = spec.into_text();
     pod.set_text("metadata", metadata);
     pod.set_text("spec", spec);
     pod.set("status", &status);

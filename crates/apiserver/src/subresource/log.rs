@@ -42,7 +42,9 @@ fn parse(request: &Request) -> Result<LogOptions, Status> {
         });
         None
     };
-    let (tail, bytes, since) = (number("tailLines", 0), number("limitBytes", 1), number("sinceSeconds", 1));
+    let tail = number("tailLines", 0);
+    let bytes = number("limitBytes", 1);
+    let since = number("sinceSeconds", 1);
     let mut since_time = None;
     if let Some(text) = request.param("sinceTime").filter(|text| !text.is_empty()) {
         match Timestamp::parse(text) {
@@ -88,7 +90,9 @@ pub(super) fn container(pod: &Value, asked: &str) -> Result<String, Status> {
         let containers = pod["spec"][list].as_array().into_iter().flatten();
         containers.filter_map(|container| container["name"].as_str().map(str::to_owned)).collect()
     };
-    let (main, init, ephemeral) = (names("containers"), names("initContainers"), names("ephemeralContainers"));
+    let main = names("containers");
+    let init = names("initContainers");
+    let ephemeral = names("ephemeralContainers");
     if asked.is_empty() {
         if let [only] = main.as_slice() {
             return Ok(only.clone());

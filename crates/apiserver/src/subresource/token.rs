@@ -68,7 +68,8 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
 
 /// Defaults and validates the request.
 fn complete(context: &mut Context<'_>, request: &mut Value) -> Result<(), Status> {
-    let (name, namespace) = (context.path.name.as_str(), context.path.namespace.as_str());
+    let name = context.path.name.as_str();
+    let namespace = context.path.namespace.as_str();
     let metadata = metadata_of(request);
     for (field, expected) in [("name", name), ("namespace", namespace)] {
         let stated = metadata.get(field).and_then(Value::as_str).unwrap_or_default();
@@ -107,7 +108,9 @@ fn bound(context: &Context<'_>, reference: &Value) -> Result<Vec<(&'static str, 
         return Ok(Vec::new());
     }
     let text = |field: &str| reference[field].as_str().unwrap_or_default();
-    let (version, kind, name) = (text("apiVersion"), text("kind"), text("name"));
+    let version = text("apiVersion");
+    let kind = text("kind");
+    let name = text("name");
     let core = GroupVersion::parse(version).is_some_and(|version| version.group.is_empty());
     let (word, resource): (_, GroupResource) = match kind {
         "Pod" if core => ("pod", PODS),

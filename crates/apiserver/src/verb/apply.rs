@@ -29,7 +29,8 @@ pub(crate) fn apply(context: &mut Context<'_>, options: &WriteOptions) -> Result
         context.resource.from_stored(&mut value);
         value
     });
-    let (schema, resource) = (context.registry.schema(), context.resource);
+    let schema = context.registry.schema();
+    let resource = context.resource;
     let applied = applied(context, before.as_ref(), &config, options)?;
     let decoded = decode_value(schema, resource.type_id, &applied, Strictness::Ignore)
         .map_err(|error| unreadable(&resource.gvk, &error))?;
@@ -56,7 +57,8 @@ pub(crate) fn applied(
     config: &Value,
     options: &WriteOptions,
 ) -> Result<Value, Status> {
-    let (schema, resource) = (context.registry.schema(), context.resource);
+    let schema = context.registry.schema();
+    let resource = context.resource;
     let apply = ApplyOptions {
         manager: &options.manager,
         force: options.force == Some(true),

@@ -40,7 +40,8 @@ pub(crate) fn check_namespace(context: &Context<'_>, value: &Value) -> Result<()
 
 /// The body's name must be the path's.
 pub(crate) fn check_name(context: &Context<'_>, value: &Value) -> Result<(), Status> {
-    let (name, url) = (value["metadata"]["name"].as_str().unwrap_or_default(), &context.path.name);
+    let name = value["metadata"]["name"].as_str().unwrap_or_default();
+    let url = &context.path.name;
     if name == url {
         return Ok(());
     }

@@ -78,10 +78,12 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
     context.present(&mut objects)?;
     let mut meta = ListMeta { revision: view.revision(), ..ListMeta::default() };
     if more && let Some(last) = objects.last() {
-        let (last_namespace, last_name) = (&*last.key().namespace, &*last.key().name);
+        let last_namespace = &*last.key().namespace;
+        let last_name = &*last.key().name;
         meta.continue_token = Token::encode(view.revision(), namespace, last_namespace, last_name);
         if !options.selects() {
-            let (resource, last) = (&context.resource.group_resource, (last_namespace, last_name));
+            let resource = &context.resource.group_resource;
+            let last = (last_namespace, last_name);
             let synthetic = synthetic.iter().filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
             meta.remaining = view.list_after(resource, namespace, last).count() + synthetic.count();
         }

@@ -81,7 +81,9 @@ impl Watcher {
     }
 
     fn next_batch(&mut self, view: &View) -> Result<(Vec<Change>, Revision), Status> {
-        let (mut batch, mut bytes, mut position) = (Vec::new(), 0, self.position);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut position = self.position;
         let has_room = |count: usize, bytes: usize| count < EVENTS_MAX && bytes < BYTES_MAX;
         if let Some(initial) = &mut self.initial {
             while has_room(batch.len(), bytes)

@@ -131,8 +131,8 @@ fn the_openapi_index_leads_to_the_document_of_a_server_that_has_one() {
     let probe = checker.step(&server.view(), SEA, server.now).0.unwrap();
     checker.answered(&probe, Ok(document()), server.now);
     check(&mut server, &mut checker, Ok(document()));
-    let (name, entry) =
-        ("apis/sea.example.com/v1", json!({"serverRelativeURL": "/openapi/v3/apis/sea.example.com/v1?hash=A1"}));
+    let name = "apis/sea.example.com/v1";
+    let entry = json!({"serverRelativeURL": "/openapi/v3/apis/sea.example.com/v1?hash=A1"});
     assert!(server.get("/openapi/v3")["paths"][name].is_null());
     checker.described(&probe, &Response::json(200, json!({"paths": {name: entry}}).to_string()));
     assert_eq!(server.get("/openapi/v3")["paths"][name], entry);

@@ -428,7 +428,8 @@ fn a_node_that_was_heard_of_has_a_lease_that_nobody_stored() {
     for name in ["n1", "n2"] {
         server.ok(Method::Post, "/api/v1/nodes", json!({"metadata": {"name": name}}));
     }
-    let (view, now) = (server.view(), server.now.wall);
+    let view = server.view();
+    let now = server.now.wall;
     for name in ["n1", "n2", "stranger"] {
         server.heartbeats.note(&view, name, now);
     }

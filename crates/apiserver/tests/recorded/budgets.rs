@@ -22,7 +22,8 @@ fn create(server: &mut Server, collection: &str, name: &str, spec: Value, status
 
 #[test]
 fn concurrent_writes_fill_a_quota_exactly_and_do_not_conflict() {
-    let (mut server, hard) = (Server::new(), json!({"limits.memory": "1Gi"}));
+    let mut server = Server::new();
+    let hard = json!({"limits.memory": "1Gi"});
     create(
         &mut server,
         &format!("{CORE}/resourcequotas"),
@@ -133,8 +134,10 @@ fn an_update_in_version_1_keeps_the_fields_of_version_2() {
         json!({"currentMetrics": [current], "conditions": [{"type": "AbleToScale", "status": "True"}]}),
     );
     let mut watch = server.watch(&format!("{v1}?watch=1"));
-    let (v1, v2) = (format!("{v1}/h"), format!("{v2}/h"));
-    let (mut old, before) = (server.get(&v1), server.get(&v2));
+    let v1 = format!("{v1}/h");
+    let v2 = format!("{v2}/h");
+    let mut old = server.get(&v1);
+    let before = server.get(&v2);
     assert_eq!(server.poll(&mut watch).0[0]["object"], old);
     assert_eq!(
         json!([old["spec"]["targetCPUUtilizationPercentage"], old["status"]["currentCPUUtilizationPercentage"]]),
@@ -161,7 +164,8 @@ fn managers_of_an_autoscaler_conflict_and_give_up_fields_across_versions() {
         server.response(request(Method::Patch, &path).content_type("application/apply-patch+yaml").json(body)).value()
     };
     let cpu = |percent: i64| json!([{"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": percent}}}]);
-    let (old, new) = (json!({"targetCPUUtilizationPercentage": 70}), json!({"metrics": cpu(60)}));
+    let old = json!({"targetCPUUtilizationPercentage": 70});
+    let new = json!({"metrics": cpu(60)});
     assert_eq!(apply("v2", "new", new.clone())["spec"]["metrics"], cpu(60));
     assert_eq!(apply("v1", "old", old.clone())["details"]["causes"][0]["field"], ".spec.metrics");
     assert_eq!(apply("v1", "old&force=true", old)["spec"]["targetCPUUtilizationPercentage"], 70);

@@ -399,7 +399,8 @@ fn a_definition_in_protobuf_keeps_its_items_and_additional_properties() {
 fn an_apply_of_a_scale_contends_for_the_replicas_of_the_object() {
     let mut scaled = version("properties: {size: {type: integer}, other: {type: integer}}");
     scaled["subresources"]["scale"] = yaml("{specReplicasPath: .spec.size, statusReplicasPath: .status.size}");
-    let (mut server, path) = (Server::defining(&[scaled]), format!("{FOO}/scale"));
+    let mut server = Server::defining(&[scaled]);
+    let path = format!("{FOO}/scale");
     let scale = yaml("{apiVersion: autoscaling/v1, kind: Scale, spec: {replicas: 3}}");
     server.apply_as("chart", FOO, foo("a", "{size: 1, other: 1}"));
     assert_eq!(server.apply_as("scaler", &path, foo("a", "{size: 3}")).status, 400);

@@ -41,7 +41,8 @@ fn an_ip_address_comes_and_goes_with_its_service() {
 #[test]
 fn a_cluster_scoped_object_loses_the_namespace_that_it_states() {
     const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
-    let (mut server, path) = (Server::new(), format!("{ROLES}/a"));
+    let mut server = Server::new();
+    let path = format!("{ROLES}/a");
     let role = json!({"metadata": {"name": "a", "namespace": "default"}});
     let created = server.ok(Post, ROLES, role.clone());
     assert!(created["metadata"]["namespace"].is_null());

@@ -12,7 +12,8 @@ use crate::harness::Server;
 
 #[test]
 fn an_invalid_object_is_refused_for_the_fields_that_kubernetes_names() {
-    let (mut server, kinds) = (Server::new(), yaml::parse(include_bytes!("../data/invalid.yaml")).unwrap());
+    let mut server = Server::new();
+    let kinds = yaml::parse(include_bytes!("../data/invalid.yaml")).unwrap();
     let line = |cause: &Value| format!("{} {}", text(cause, "field"), text(cause, "reason").replace("FieldValue", ""));
     for kind in kinds.as_array().unwrap() {
         for (pointer, cases) in kind["patches"].as_object().unwrap() {

@@ -19,7 +19,8 @@ fn server() -> Server {
 
 #[test]
 fn resources_change_only_while_the_job_is_suspended_and_runs_no_pod() {
-    let (mut server, job) = (server(), format!("{JOBS}/j"));
+    let mut server = server();
+    let job = format!("{JOBS}/j");
     for (suspend, active, code) in [(false, 0, 422), (true, 1, 422), (true, 0, 200)] {
         assert_eq!(server.merge(&job, json!({"spec": {"suspend": suspend}})).status, 200);
         assert_eq!(server.merge(&format!("{job}/status"), json!({"status": {"active": active}})).status, 200);

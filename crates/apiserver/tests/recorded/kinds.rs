@@ -108,7 +108,9 @@ fn every_kind_answers_as_a_real_api_server_does() {
         }
     }
     let mut known = known();
-    let (mut report, mut served, mut asked) = (String::new(), 0, 0);
+    let mut report = String::new();
+    let mut served = 0;
+    let mut asked = 0;
     let mut files: Vec<_> = std::fs::read_dir(FOLDER).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
     for file in files {

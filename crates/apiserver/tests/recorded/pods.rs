@@ -9,7 +9,8 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const POD: &str = "/api/v1/namespaces/default/pods/p";
 
 fn pod(mut spec: Value, mut container: Value) -> Value {
-    (container["name"], container["image"]) = ("c".into(), "i".into());
+    container["name"] = "c".into();
+    container["image"] = "i".into();
     spec["containers"] = json!([container]);
     json!({"metadata": {"name": "p"}, "spec": spec})
 }
@@ -67,7 +68,8 @@ fn a_resize_keeps_the_class_the_containers_and_all_other_resources() {
 
 #[test]
 fn a_replacement_through_resize_changes_only_resources() {
-    let (mut server, path) = (bound(), format!("{POD}/resize"));
+    let mut server = bound();
+    let path = format!("{POD}/resize");
     let mut pod = server.get(&path);
     pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "1".into();
     let expected = pod["spec"].clone();

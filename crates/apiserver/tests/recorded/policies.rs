@@ -62,7 +62,8 @@ fn denial(server: &mut Server, path: &str, object: Value) -> String {
 
 /// Lets the user `ann` use some verbs on all resources.
 fn grant(server: &mut Server, verb: &str) {
-    let (rbac, metadata) = ("/apis/rbac.authorization.k8s.io/v1", json!({"name": verb}));
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let metadata = json!({"name": verb});
     let rules = json!([{"verbs": [verb], "apiGroups": ["*"], "resources": ["*"]}]);
     server.ok(Post, &format!("{rbac}/clusterroles"), json!({"metadata": metadata, "rules": rules}));
     let binding = json!({
@@ -102,7 +103,8 @@ fn expressions_see_the_request_the_old_object_the_namespace_and_variables() {
             "messageExpression": "variables.ns + '/' + object.metadata.name",
         }],
     });
-    let (mut server, map) = (with("configmaps", policy, Null), format!("{MAPS}/m"));
+    let mut server = with("configmaps", policy, Null);
+    let map = format!("{MAPS}/m");
     server.ok(Post, MAPS, config_map("m", "1"));
     server.ok(Put, &map, config_map("m", "1"));
     let forbidden = |why: &str| (403, format!("configmaps \"m\" is forbidden: {DENIED}{why}"));
@@ -198,7 +200,8 @@ fn a_policy_guards_webhook_configurations_and_never_policies() {
 #[test]
 fn a_rule_for_deployments_does_not_see_their_scale() {
     let mut server = with("deployments.apps", requires("object.spec.replicas < 3"), Null);
-    let (path, labels) = ("/apis/apps/v1/namespaces/default/deployments", json!({"a": "b"}));
+    let path = "/apis/apps/v1/namespaces/default/deployments";
+    let labels = json!({"a": "b"});
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod()["spec"]}});
     server.ok(Post, path, named("d", spec, &Null));
     assert_eq!(server.merge(&format!("{path}/d"), json!({"spec": {"replicas": 5}})).status, 422);
@@ -266,7 +269,8 @@ fn a_policy_runs_again_after_a_later_change_if_it_asks_for_that() {
 
 #[test]
 fn a_custom_resource_is_mutated_and_type_checked_and_may_be_a_parameter() {
-    let (mut server, foos) = (Server::new(), "/apis/ex.io/v1/foos");
+    let mut server = Server::new();
+    let foos = "/apis/ex.io/v1/foos";
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"size": {"type": "integer"}}}});
     let spec = json!({
         "group": "ex.io", "scope": "Cluster", "names": {"kind": "Foo", "plural": "foos"},

@@ -49,7 +49,8 @@ fn a_patch_of_the_status_alone_equals_one_that_also_names_the_spec() {
         Value::Null,
     ];
     for (kind, managers) in [("strategic-merge", 1), ("strategic-merge", 3), ("merge", 2), ("merge", 20)] {
-        let (mut short, mut general) = (with_pod(), with_pod());
+        let mut short = with_pod();
+        let mut general = with_pod();
         let uid = short.get(POD)["metadata"]["uid"].clone();
         for (index, status) in statuses.iter().chain(&statuses).enumerate() {
             let send = |server: &mut Server, patch: Value| {

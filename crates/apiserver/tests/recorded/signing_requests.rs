@@ -15,7 +15,9 @@ fn pem(label: &str) -> String {
 
 /// The code and the stored status after a patch by a user that may write all requests and has one right on signers.
 fn write(verb: &str, signer: &str, subresource: &str, status: &Value) -> (u16, Value) {
-    let (mut server, rbac, metadata) = (Server::new(), "/apis/rbac.authorization.k8s.io/v1", json!({"name": "x"}));
+    let mut server = Server::new();
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let metadata = json!({"name": "x"});
     let spec = json!({"request": pem("CERTIFICATE REQUEST"), "signerName": "example.com/a", "usages": ["any"]});
     server.ok(Method::Post, REQUESTS, json!({"metadata": metadata, "spec": spec}));
     let rules = json!([

@@ -52,7 +52,8 @@ fn a_namespace_has_more_room_in_a_cluster_of_more_nodes() {
     let mut large = pod("");
     large["metadata"] = json!({"generateName": "p", "annotations": {"large": "x".repeat(10_000)}});
     let options = Arc::make_mut(&mut server.options);
-    (options.max_namespace_bytes, options.ranges.pod_prefix) = (10_000, 15);
+    options.max_namespace_bytes = 10_000;
+    options.ranges.pod_prefix = 15;
     server.ok(Method::Post, PODS, large.clone());
     assert_eq!(server.fails(Method::Post, PODS, large.clone()).0, 403);
     for _ in 0..256 {
@@ -86,7 +87,8 @@ fn a_full_store_names_its_remedy_and_the_setting_gives_room() {
 
 #[test]
 fn the_clusters_controllers_have_room_that_clients_cannot_use_up() {
-    let (client, controller) = (UserInfo::admin("admin"), UserInfo::controller("any"));
+    let client = UserInfo::admin("admin");
+    let controller = UserInfo::controller("any");
     let event = json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}});
     for (percent, expected) in [(105, [403, 201, 200, 200]), (120, [403, 403, 403, 200]), (130, [403; 4])] {
         let mut server = Server::new();
@@ -105,8 +107,11 @@ fn the_clusters_controllers_have_room_that_clients_cannot_use_up() {
 #[test]
 fn deletions_nodes_and_statuses_go_on_far_beyond_the_quota() {
     let mut server = Server::new();
-    let (client, scheduler, node) = (UserInfo::admin("admin"), UserInfo::controller("scheduler"), UserInfo::node("n"));
-    let (map, leases) = (format!("{MAPS}/held"), "/apis/coordination.k8s.io/v1/namespaces/default/leases");
+    let client = UserInfo::admin("admin");
+    let scheduler = UserInfo::controller("scheduler");
+    let node = UserInfo::node("n");
+    let map = format!("{MAPS}/held");
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     let renewed = |second: u8| json!({"metadata": {"name": "l"}, "spec": {"renewTime": format!("2026-01-01T00:00:0{second}.000000Z")}});
     server.ok(Method::Post, MAPS, json!({"metadata": {"name": "held", "finalizers": ["a.b/c", "a.b/d"]}}));
     server.ok(Method::Post, leases, renewed(1));

@@ -36,7 +36,8 @@ fn a_pod_is_bound_once_and_found_by_its_node() {
 
 #[test]
 fn a_pod_whose_claim_is_being_deleted_is_not_bound() {
-    let (mut server, claims) = (Server::new(), "/api/v1/namespaces/default/persistentvolumeclaims");
+    let mut server = Server::new();
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     server.ok(Method::Post, claims, json!({"metadata": {"name": "data"}, "spec": spec}));
     let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}});

@@ -132,7 +132,8 @@ fn a_patch_may_be_a_list_of_bytes_and_v1beta1_needs_no_envelope() {
 
 #[test]
 fn mutating_webhooks_run_in_order_and_again_if_needed_and_validating_ones_in_parallel() {
-    let (again, second) = (json!({"reinvocationPolicy": "IfNeeded"}), Duration::from_secs(1));
+    let again = json!({"reinvocationPolicy": "IfNeeded"});
+    let second = Duration::from_secs(1);
     let mut server = Server::new();
     hook(&mut server, (MUTATING, "c"), "configmaps", again.clone(), adds("/data/k", json!("c")).after(second));
     hook(&mut server, (MUTATING, "b"), "configmaps", Null, adds("/data/k", json!("b")).after(second));
@@ -216,7 +217,8 @@ fn each_object_of_a_deleted_collection_is_admitted_also_in_a_dry_run() {
 
 #[test]
 fn a_rule_for_deployments_does_not_see_their_scale() {
-    let (mut server, path) = (Server::new(), "/apis/apps/v1/namespaces/default/deployments");
+    let mut server = Server::new();
+    let path = "/apis/apps/v1/namespaces/default/deployments";
     let spec = json!({"selector": {"matchLabels": {"a": "b"}}, "template": pod()});
     server.ok(Post, path, json!({"metadata": {"name": "d"}, "spec": spec}));
     hook(&mut server, (VALIDATING, "a"), "deployments", Null, Script::deny("no"));
@@ -251,8 +253,8 @@ fn subresources_and_connections_are_admitted_with_their_own_kinds() {
 
 #[test]
 fn selectors_look_at_the_namespace_and_at_both_objects() {
-    let (selector, labels) =
-        (json!({"matchLabels": {"a": "b"}}), |value: &str| json!({"metadata": {"labels": {"a": value}}}));
+    let selector = json!({"matchLabels": {"a": "b"}});
+    let labels = |value: &str| json!({"metadata": {"labels": {"a": value}}});
     let mut server = with(VALIDATING, "*", json!({"namespaceSelector": selector}), Script::allow());
     hook(&mut server, (VALIDATING, "o"), "configmaps", json!({"objectSelector": selector}), Script::allow());
     server.ok(Post, MAPS, config_map("m", "1"));

@@ -68,7 +68,8 @@ fn an_apply_creates_an_object_whatever_version_it_states() {
 #[test]
 fn no_patch_without_a_version_takes_a_held_lease() {
     let mut server = Server::new();
-    let (path, held) = (format!("{LEASES}/l"), json!({"holderIdentity": "a"}));
+    let path = format!("{LEASES}/l");
+    let held = json!({"holderIdentity": "a"});
     server.ok(Method::Post, LEASES, json!({"metadata": {"name": "l"}, "spec": held}));
     for version in [json!("0"), json!(""), Value::Null] {
         let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",

@@ -57,7 +57,8 @@ impl<'e> Checker<'e> {
     /// Kubernetes wants the parts of a literal to have one type, and `dyn` is no exception.
     pub(super) fn check_alike(&mut self) {
         for (at, expected, actual) in std::mem::take(&mut self.alike) {
-            let (expected, actual) = (self.inference.finish(&expected), self.inference.finish(&actual));
+            let expected = self.inference.finish(&expected);
+            let actual = self.inference.finish(&actual);
             if expected != actual {
                 return self.mismatch(at, &expected, &actual);
             }

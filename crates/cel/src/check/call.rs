@@ -131,7 +131,8 @@ impl<'e> Checker<'e> {
         at: usize,
     ) -> Checked<'e> {
         let Some((function, overloads)) = library::find(name) else { return self.undeclared(at, name) };
-        let (mut result, mut classes) = (None, Vec::new());
+        let mut result = None;
+        let mut classes = Vec::new();
         for overload in overloads.iter().filter(|o| o.is_method == is_method && o.parameters.len() == operands.len()) {
             let first = self.inference.reserve(overload.type_parameters);
             let parameters = overload.parameters.iter().map(|parameter| instantiate(parameter, first));

@@ -88,10 +88,12 @@ fn larger_element(a: &Checked<'_>, b: &Checked<'_>) -> Option<u64> {
 
 /// The estimate for a call that may end in overloads of these classes.
 pub(super) fn call<'e>(classes: &[Cost], operands: &[Checked<'e>], root: &'e Type) -> Estimate<'e> {
-    let (mut cost, mut size) = (0, None);
+    let mut cost = 0;
+    let mut size = None;
     for class in classes {
         let (price, result_size) = price_and_size(*class, operands);
-        (cost, size) = (cost.max(price), size.max(result_size));
+        cost = cost.max(price);
+        size = size.max(result_size);
     }
     let mut estimate = Estimate { size, ..Estimate::sum(cost, operands) };
     if classes.contains(&Cost::Index) {
@@ -106,7 +108,8 @@ fn price_and_size(class: Cost, operands: &[Checked<'_>]) -> (u64, Option<u64>) {
     let Some(first) = operands.first() else { return (1, None) };
     let size = |index: usize| operands.get(index).map_or(0, Checked::size_max);
     let constant = |index: usize| operands.get(index).and_then(Checked::constant);
-    let (a, b) = (size(0), size(1));
+    let a = size(0);
+    let b = size(1);
     let result = match class {
         Cost::Identity | Cost::ToString | Cost::Copy | Cost::Match | Cost::Square | Cost::Rebuild => Some(a),
         Cost::Index => first.estimate.element_size,

@@ -92,7 +92,8 @@ impl<'e> Checker<'e> {
         let key_origin =
             origin.step(self.root, |of| of.arguments().first().filter(|_| matches!(of.kind, Kind::Map(_))));
         let value_origin = if is_for_optional { Origin::Computed } else { origin.step(self.root, Type::element) };
-        let (first, second) = ((names[0], key.clone(), key_origin), (names[exprs.len() - 1], value, value_origin));
+        let first = (names[0], key.clone(), key_origin);
+        let second = (names[exprs.len() - 1], value, value_origin);
         self.locals.extend(match range.of.kind {
             _ if exprs.len() == 2 => [first, second],
             Kind::Map(_) => [("", Type::DYN, Origin::Lost), first],
@@ -105,7 +106,8 @@ impl<'e> Checker<'e> {
         if parts.len() == 2 || matches!(kind, Macro::All | Macro::Exists) {
             self.expect(exprs[0].at, &Type::BOOL, &parts[0].of);
         }
-        let (body, at) = (parts[parts.len() - 1].of.clone(), exprs[exprs.len() - 1].at);
+        let body = parts[parts.len() - 1].of.clone();
+        let at = exprs[exprs.len() - 1].at;
         let expected = match kind {
             Macro::All | Macro::Exists | Macro::ExistsOne => return Type::BOOL,
             Macro::List => return body.list(),

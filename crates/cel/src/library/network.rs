@@ -44,7 +44,8 @@ fn address(text: &str) -> Option<IpAddr> {
 
 fn range(text: &str) -> Option<(IpAddr, u8)> {
     let (first, digits) = text.split_once('/')?;
-    let (address, prefix) = (address(first)?, digits.parse::<u8>().ok()?);
+    let address = address(first)?;
+    let prefix = digits.parse::<u8>().ok()?;
     let is_plain = digits == "0" || !digits.starts_with(['0', '+']);
     (is_plain && prefix <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, prefix))
 }

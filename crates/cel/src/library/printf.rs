@@ -53,7 +53,8 @@ pub(crate) fn check(mut text: &str, arguments: usize) -> Result<(), String> {
 }
 
 pub(super) fn format<'a>(m: &Meter<'a>, mut text: &str, list: List<'a>) -> Outcome<'a> {
-    let (mut out, mut arguments) = (String::new(), list.iter(m));
+    let mut out = String::new();
+    let mut arguments = list.iter(m);
     while !text.is_empty() {
         match next_piece(&mut text).map_err(|message| fault!(m, "{message}"))? {
             Piece::Text(text) => out.push_str(text),

@@ -171,7 +171,8 @@ pub(crate) fn schema_duration(text: &str) -> Option<i64> {
     if let Some(nanos) = duration(text) {
         return Some(nanos);
     }
-    let (mut total, mut rest) = (None, &*text.to_ascii_lowercase());
+    let mut total = None;
+    let mut rest = &*text.to_ascii_lowercase();
     while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
         let (digits, after) = split_while(&rest[start..], |c| c.is_ascii_digit());
         let (name, after) = split_while(after.trim_start(), char::is_alphabetic);

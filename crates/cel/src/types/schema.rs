@@ -115,7 +115,8 @@ pub(crate) fn unescape(escaped: &str) -> Cow<'_, str> {
     {
         return word.into();
     }
-    let (mut name, mut rest) = (String::new(), escaped);
+    let mut name = String::new();
+    let mut rest = escaped;
     while !rest.is_empty() {
         let first = &rest[..rest.ceil_char_boundary(1)];
         let (from, to) = ESCAPES.into_iter().find(|(from, _)| rest.starts_with(from)).unwrap_or((first, first));

@@ -65,7 +65,8 @@ fn write_program(path: &Path, script: &str) -> std::io::Result<()> {
 /// envtest looks for kubectl in the folder, too. Few suites run it, so a machine without one is no error.
 #[cfg(unix)]
 fn link_kubectl(folder: &Path) -> std::io::Result<()> {
-    let (link, paths) = (folder.join("kubectl"), std::env::var_os("PATH").unwrap_or_default());
+    let link = folder.join("kubectl");
+    let paths = std::env::var_os("PATH").unwrap_or_default();
     match std::env::split_paths(&paths).map(|path| path.join("kubectl")).find(|path| path.is_file()) {
         Some(found) if link.symlink_metadata().is_err() => {
             std::os::unix::fs::symlink(std::path::absolute(found)?, link)

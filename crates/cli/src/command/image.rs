@@ -173,7 +173,9 @@ fn list(images: &[ImageRecord]) {
     ));
     for image in images {
         let digest = image.digest.get(..19).unwrap_or(&image.digest);
-        let (name, runtime, size) = (&image.name, &image.runtime, image.size);
+        let name = &image.name;
+        let runtime = &image.runtime;
+        let size = image.size;
         say(&format!(
             "{name:width$}   {runtime:7}   {digest:19}   {size:>10}   {:room$}   {}",
             nodes(image),

@@ -32,7 +32,8 @@ async fn pod_of(connection: &Connection, namespace: &str, object: &str) -> Resul
     let Some((kind, name)) = object.split_once('/') else { return Ok(object.to_owned()) };
     let registry = Registry::builtin();
     let resource = registry.by_name(kind).with_context(|| format!("{kind:?} is no built-in kind"))?;
-    let (version, plural) = (resource.gvk.api_version(), &*resource.group_resource.resource);
+    let version = resource.gvk.api_version();
+    let plural = &*resource.group_resource.resource;
     if plural == "pods" {
         return Ok(name.to_owned());
     }
@@ -44,7 +45,8 @@ async fn pod_of(connection: &Connection, namespace: &str, object: &str) -> Resul
     let pods =
         connection.get(&format!("/api/v1/namespaces/{namespace}/pods?labelSelector={}", encode(&selector))).await?;
     let pod = items(&pods, "items").iter().map(Pod).max_by_key(|pod| {
-        let (metadata, status) = (pod.metadata(), pod.status());
+        let metadata = pod.metadata();
+        let status = pod.status();
         let restarts = status.init_and_main_statuses().map(ContainerStatus::restart_count).max();
         (metadata.deletion_timestamp().is_none(), restarts, status.phase() != "Pending", metadata.creation_timestamp())
     });

@@ -32,7 +32,8 @@ pub(crate) async fn run(members: Members) -> Result<()> {
         Some(MembersCommand::Remove { one, yes }) => remove(id_of(&one).await?, &one.which, yes).await,
         Some(MembersCommand::Promote(one)) => promote(id_of(&one).await?, &one.which).await,
         Some(MembersCommand::Stop(one)) => {
-            let (id, which) = (id_of(&one).await?, one.which);
+            let id = id_of(&one).await?;
+            let which = one.which;
             warn_of_stop(&connection::connect(&which).await?, id).await?;
             change("stop", id, &which, &format!("member {id} did not stop"), |member| member["status"].is_null())
                 .await?;
@@ -43,7 +44,8 @@ pub(crate) async fn run(members: Members) -> Result<()> {
             Ok(())
         }
         Some(MembersCommand::Start(one)) => {
-            let (id, which) = (id_of(&one).await?, one.which);
+            let id = id_of(&one).await?;
+            let which = one.which;
             change("start", id, &which, &format!("member {id} did not start"), |member| !member["status"].is_null())
                 .await?;
             say(&format!("Member {id} runs."));
@@ -283,7 +285,8 @@ async fn promote(id: u64, which: &Which) -> Result<()> {
         {
             say(&format!("Member {id} votes."));
             if voters.len().is_multiple_of(2) {
-                let (have, survive) = (voters.len(), (voters.len() - 1) / 2);
+                let have = voters.len();
+                let survive = (voters.len() - 1) / 2;
                 say(&format!("{have} voters survive the loss of {survive}, no more than {} would.", have - 1));
             }
             return Ok(());
@@ -324,7 +327,8 @@ mod tests {
     #[test]
     fn a_leader_whose_followers_have_just_stopped_has_no_majority() {
         let leader = json!({"id": 1, "status": {"role": "Leader", "membership": {"voters": [1, 2, 3]}}});
-        let (running, stopped) = (|id| json!({"id": id, "status": {"role": "Follower"}}), |id| json!({"id": id}));
+        let running = |id| json!({"id": id, "status": {"role": "Follower"}});
+        let stopped = |id| json!({"id": id});
         assert!(has_majority(&[leader.clone(), running(2), stopped(3), stopped(4)]));
         assert!(!has_majority(&[leader, stopped(2), stopped(3), running(4)]));
     }

@@ -191,8 +191,10 @@ async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()>
 
 /// Waits for the Deployment, and prints its explanation where it does not become ready.
 async fn becomes_ready(connection: &Connection, namespace: &str, name: &str) -> Result<bool> {
-    let (began, mut failing) = (Instant::now(), Duration::ZERO);
-    let (mut cause, mut untold) = (String::new(), None);
+    let began = Instant::now();
+    let mut failing = Duration::ZERO;
+    let mut cause = String::new();
+    let mut untold = None;
     loop {
         let explanation = connection.why("deployment", namespace, name).await?;
         match explanation.verdict {
@@ -205,7 +207,8 @@ async fn becomes_ready(connection: &Connection, namespace: &str, name: &str) -> 
             return Ok(false);
         }
         if explanation.cause != cause {
-            (cause, untold) = (explanation.cause, Some(Instant::now()));
+            cause = explanation.cause;
+            untold = Some(Instant::now());
         } else if untold.take_if(|since| since.elapsed() > QUIET).is_some() {
             say(&format!("Waiting: {cause}"));
         }

@@ -107,7 +107,8 @@ fn write_unit(path: &Path, text: &str) -> std::io::Result<()> {
 
 /// The id of the process that serves a data directory.
 async fn answering(data_dir: &Path) -> Option<String> {
-    let (server, entry) = (crate::server_file::read(data_dir)?, connection::entry_of(data_dir).ok()??);
+    let server = crate::server_file::read(data_dir)?;
+    let entry = connection::entry_of(data_dir).ok()??;
     Connection::to(&entry).ok()?.is_alive().await.then(|| server.pid.to_string())
 }
 

@@ -157,7 +157,8 @@ fn store(machine: &Machine) -> Option<String> {
 
 /// Prints this program's version, and the cluster's where one answers.
 pub(crate) async fn version(which: &Which) -> Result<()> {
-    let (version, level) = (env!("CARGO_PKG_VERSION"), coracle::program::FEATURE_LEVEL);
+    let version = env!("CARGO_PKG_VERSION");
+    let level = coracle::program::FEATURE_LEVEL;
     part(
         "Program",
         [format!("Coracle {version} for {}/{}, feature level {level}", std::env::consts::OS, std::env::consts::ARCH)],

@@ -573,9 +573,11 @@ async fn follow_cluster(
         let contexts = kubeconfig::find(path).unwrap_or_default();
         contexts.into_iter().find(|(name, ours)| name == context && ours.token == token).map(|(_, ours)| ours)
     };
-    let (mut known, mut written_token) = (Vec::new(), entry.token.clone());
+    let mut known = Vec::new();
+    let mut written_token = entry.token.clone();
     loop {
-        let (token, ca_certificate) = (cluster.token(), cluster.ca_certificate());
+        let token = cluster.token();
+        let ca_certificate = cluster.ca_certificate();
         if token != written_token
             && let Some(ours) = ours(&written_token)
         {

@@ -79,7 +79,8 @@ async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()
     let metadata = json!({"name": namespace, "labels": {ENFORCE: level}});
     apply(connection, &path, &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})).await?;
 
-    let (group, name) = ("rbac.authorization.k8s.io", format!("coracle:admin:{user}"));
+    let group = "rbac.authorization.k8s.io";
+    let name = format!("coracle:admin:{user}");
     let binding = json!({
         "apiVersion": format!("{group}/v1"), "kind": "RoleBinding", "metadata": {"name": name},
         "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": "admin"},

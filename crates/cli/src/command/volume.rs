@@ -83,7 +83,8 @@ async fn restore(claim: &Claim, (file, key): (&Path, &BackupKey), to: Option<Str
     let to = to.or_else(|| PersistentVolume(&before).local_node().map(str::to_owned));
     let to = to.with_context(|| format!("the claim {name} has no node now; name one with --to"))?;
     check(&connection, &before, &to).await?;
-    let (order, mut offset) = (Move { id: new_id(), to, restores: true, force }, 0);
+    let order = Move { id: new_id(), to, restores: true, force };
+    let mut offset = 0;
     loop {
         let mut piece = Vec::new();
         let read = (&mut archive).take(PIECE_BYTES).read_to_end(&mut piece);

@@ -157,7 +157,9 @@ impl<'a> Plan<'a> {
 }
 
 fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut Vec<Action>) -> Value {
-    let (view, set, newest) = (round.context.view, &round.set, hash(&round.history.newest));
+    let view = round.context.view;
+    let set = &round.set;
+    let newest = hash(&round.history.newest);
     let strategy = Workload(set.value).spec().update_strategy();
     let limit = |limit: &Value, nodes: usize| share(limit, nodes as i64, true).unwrap_or(0) as usize;
     let rolls = strategy.r#type() != "OnDelete";
@@ -167,9 +169,12 @@ fn decide(round: &Round<'_>, rng: &mut Rng, batches: &mut Batches, actions: &mut
     for entry in &round.pods {
         by_node.entry(node_of(view, entry)).or_default().push(entry);
     }
-    let (mut plan, mut slots, mut misscheduled) = (Plan::default(), Vec::new(), 0);
+    let mut plan = Plan::default();
+    let mut slots = Vec::new();
+    let mut misscheduled = 0;
     for node in view.list(&NODES, None) {
-        let (name, fit) = (&*node.key().name, placement.fit(view, node));
+        let name = &*node.key().name;
+        let fit = placement.fit(view, node);
         let pods = by_node.remove(name).unwrap_or_default();
         misscheduled += i64::from(fit != Fit::Runs && !pods.is_empty());
         match fit {

@@ -97,7 +97,8 @@ fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<A
     let selector = selector_of(value);
     let own = &object.metadata().uid;
     let going = object.is_terminating();
-    let (mut sets, mut claims) = (Vec::new(), Vec::new());
+    let mut sets = Vec::new();
+    let mut claims = Vec::new();
     for set in view.list(&REPLICA_SETS, Some(&object.key().namespace)) {
         let metadata = set.metadata();
         let matches = || selector.matches(&metadata.labels);

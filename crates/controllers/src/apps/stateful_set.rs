@@ -65,7 +65,8 @@ impl Controller for StatefulSetController {
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
-        let (set, target) = (&object.key().name, &failure.target);
+        let set = &object.key().name;
+        let target = &failure.target;
         let subject = match split(target) {
             Some(_) if target.resource == PODS => format!("Pod {}", target.name),
             Some((_, ordinal)) if target.resource == PERSISTENT_VOLUME_CLAIMS => {
@@ -119,7 +120,8 @@ struct Ordinals<'a> {
 
 impl<'a> Ordinals<'a> {
     fn of(round: &'a Round<'a>) -> Self {
-        let (spec, status) = (Workload(round.set.value).spec(), Workload(round.set.value).status());
+        let spec = Workload(round.set.value).spec();
+        let status = Workload(round.set.value).status();
         let start = spec.ordinals().start();
         let current =
             round.history.older.iter().find(|revision| {
@@ -194,7 +196,8 @@ impl<'a> Ordinals<'a> {
             Some(first) if self.is_ordered => first..first + 1,
             Some(first) => first..self.wanted.end,
         };
-        let (mut obstacle, mut creations) = (None, Vec::new());
+        let mut obstacle = None;
+        let mut creations = Vec::new();
         let free = open.filter(|ordinal| !self.pods.contains_key(ordinal)).filter(|ordinal| {
             let Some(why) = self.obstacle(*ordinal) else { return true };
             obstacle.get_or_insert_with(|| format!("Pod {} waits: {why}", self.pod_key(*ordinal).name));
@@ -230,7 +233,8 @@ impl<'a> Ordinals<'a> {
 
     fn new_pod(&self, ordinal: i64) -> (ObjectKey, Value) {
         let revision = if ordinal < self.partition { self.current } else { &self.round.history.newest };
-        let (set, key) = (&self.round.set, self.pod_key(ordinal));
+        let set = &self.round.set;
+        let key = self.pod_key(ordinal);
         let mut pod = set.pod_of(revision.template(), &format!("{}-", set.object.key().name), &key.name);
         let labels = &mut pod["metadata"]["labels"];
         labels[NAME_LABEL] = (*key.name).into();
@@ -256,7 +260,8 @@ impl<'a> Ordinals<'a> {
         let pods = |counts: &dyn Fn(&PodEntry) -> bool| {
             self.round.pods.iter().filter(|entry| entry.is_active() && counts(entry)).count() as i64
         };
-        let (ready, updated) = (pods(&|entry| entry.pod.is_ready()), pods(&|entry| is_of(entry, newest)));
+        let ready = pods(&|entry| entry.pod.is_ready());
+        let updated = pods(&|entry| is_of(entry, newest));
         let is_complete = [self.pods.len() as i64, ready, updated] == [self.wanted.end - self.wanted.start; 3];
         let current = if is_complete { newest } else { self.current };
         json!({

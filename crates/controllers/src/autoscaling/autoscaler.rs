@@ -64,7 +64,8 @@ impl Controller for AutoscalerController {
             self.forget(key);
             return Outcome::default();
         };
-        let (state, now) = (self.states.entry(key.clone()).or_default(), context.now.mono);
+        let state = self.states.entry(key.clone()).or_default();
+        let now = context.now.mono;
         let spec = HorizontalPodAutoscaler(&value).spec();
         if state.uid != object.metadata().uid
             || HorizontalPodAutoscalerSpec(&state.spec).scale_target_ref() != spec.scale_target_ref()
@@ -72,7 +73,8 @@ impl Controller for AutoscalerController {
             *state = State { uid: object.metadata().uid.clone(), ..State::default() };
         }
         if state.spec != *spec.json() {
-            (state.spec, state.next_round) = (spec.json().clone(), now);
+            state.spec = spec.json().clone();
+            state.next_round = now;
             state.answers.clear();
         }
         let conditions = conditions_of(&value);
@@ -133,7 +135,9 @@ struct Round<'a> {
 impl Round<'_> {
     /// Decides, or returns the requests for the metrics that the decision needs.
     fn run(&mut self, state: &mut State, selectors: &mut Selectors) -> Option<Vec<Action>> {
-        let (view, key, spec) = (self.context.view, self.object.key(), self.spec);
+        let view = self.context.view;
+        let key = self.object.key();
+        let spec = self.spec;
         let target = spec.scale_target_ref();
         let scale = Scale::of(view, &key.namespace, target.api_version(), target.kind(), target.name());
         selectors.set(key, scale.as_ref().ok().and_then(|scale| scale.selector.as_ref()));
@@ -150,7 +154,8 @@ impl Round<'_> {
         };
         self.set(ABLE, true, "SucceededGetScale", "the HPA controller was able to get the target's current scale");
         self.status["currentReplicas"] = count(scale.desired);
-        let (least, most) = (spec.min_replicas().unwrap_or(1), spec.max_replicas());
+        let least = spec.min_replicas().unwrap_or(1);
+        let most = spec.max_replicas();
         if scale.desired == 0 {
             self.status["desiredReplicas"] = 0.into();
             self.set(
@@ -186,7 +191,9 @@ impl Round<'_> {
 
     /// Scales to the largest size that a metric asks for, as far as the behavior allows.
     fn follow(&mut self, state: &mut State, metrics: &[Metric<'_>], target: &Target<'_>) {
-        let (mut statuses, mut proposals, mut failure) = (Vec::new(), Vec::new(), None);
+        let mut statuses = Vec::new();
+        let mut proposals = Vec::new();
+        let mut failure = None;
         for (metric, answer) in metrics.iter().zip(state.answers.values()) {
             match target.propose(metric, answer) {
                 Ok((replicas, current)) => {

@@ -22,7 +22,8 @@ pub(crate) struct Scale {
 impl Scale {
     /// The scale of the object that a reference names. The error is a sentence for a condition.
     pub(crate) fn of(view: &View, namespace: &str, api_version: &str, kind: &str, name: &str) -> Result<Self, String> {
-        let (registry, group) = (view.registry(), api_version.split_once('/').map_or("", |(group, _)| group));
+        let registry = view.registry();
+        let group = api_version.split_once('/').map_or("", |(group, _)| group);
         let served = registry.resources_of(group).find(|resource| resource.gvk.kind == kind && resource.namespaced);
         let resource = served.and_then(|served| registry.by_group_resource(&served.group_resource));
         let resource = resource.ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))?;

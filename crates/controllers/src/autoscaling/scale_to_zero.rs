@@ -48,7 +48,8 @@ impl Controller for ScaleToZeroController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let (old, now) = (self.timers.remove(key), context.now.mono);
+        let old = self.timers.remove(key);
+        let now = context.now.mono;
         let Some(object) = context.view.object(key) else { return Outcome::default() };
         let Some(scaled) = Scaled::of(object).filter(|scaled| scaled.replicas > 0) else { return Outcome::default() };
         let new = || Timer { end: now + scaled.idle_time, scaled, answer: None };

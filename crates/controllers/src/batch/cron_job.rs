@@ -129,7 +129,8 @@ impl<'a> Round<'a> {
     fn write_status(&self, actions: &mut Vec<Action>) {
         let old = CronJob(self.owner.value).status();
         let reference = |job: &OwnedJob<'_>| {
-            let (key, uid) = (job.object.key(), Job(&job.value).metadata().uid());
+            let key = job.object.key();
+            let uid = Job(&job.value).metadata().uid();
             json!({"apiVersion": "batch/v1", "kind": "Job", "namespace": &*key.namespace, "name": &*key.name, "uid": uid})
         };
         let active: Vec<Value> = self.active().take(ACTIVE_MAX).map(reference).collect();

@@ -96,7 +96,8 @@ impl Controller for JobController {
         let verdict = stored.clone().or_else(|| Verdict::reach(Job(&value), &tally, now.wall));
         write_status(&job, &tally, verdict.as_ref(), now.wall, &mut actions);
         progress.batches.report(context, &job, &mut actions);
-        let (before, mut wake) = (actions.len(), None);
+        let before = actions.len();
+        let mut wake = None;
         if stored.is_some() {
             progress.batches.delete(&tally.active, context.refusals, &mut actions);
         } else if verdict.is_none() && !object.is_terminating() {
@@ -181,7 +182,8 @@ fn write_status(
     now: Timestamp,
     actions: &mut Vec<Action>,
 ) {
-    let (spec, old) = (Job(job.value).spec(), Job(job.value).status());
+    let spec = Job(job.value).spec();
+    let old = Job(job.value).status();
     let mut status = tally.status(Job(job.value));
     status["active"] = count(tally.active.len() as i64);
     status["ready"] = tally.active.iter().filter(|entry| entry.pod.is_ready()).count().into();

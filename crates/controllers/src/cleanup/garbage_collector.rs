@@ -114,7 +114,8 @@ enum Owner {
 }
 
 fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owner {
-    let (found, namespace) = (view.by_uid(&reference.uid), &dependent.key().namespace);
+    let found = view.by_uid(&reference.uid);
+    let namespace = &dependent.key().namespace;
     let is_reachable = |owner: &Object| owner.key().namespace.is_empty() || owner.key().namespace == *namespace;
     if let Some(owner) = found.filter(|owner| is_reachable(owner) && *owner.key().name == reference.name) {
         return if is_held_by(owner, FOREGROUND) { Owner::Waiting } else { Owner::Solid };
@@ -141,7 +142,9 @@ pub(crate) fn is_garbage(view: &View, object: &Object) -> bool {
 
 /// Deletes an object none of whose owners stays, or drops the references to those that are gone.
 fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>) -> Outcome {
-    let (mut lost, mut waiting, mut outcome) = (Vec::new(), false, Outcome::default());
+    let mut lost = Vec::new();
+    let mut waiting = false;
+    let mut outcome = Outcome::default();
     let references = &object.metadata().owner_references;
     let was_deleted = |reference: &OwnerReference| {
         deleted

@@ -50,7 +50,8 @@ impl PodGarbageCollector {
     }
 
     fn note_ended(&mut self, pod: &Object) {
-        let (key, created) = (pod.key().clone(), pod.metadata().creation_timestamp);
+        let key = pod.key().clone();
+        let created = pod.metadata().creation_timestamp;
         self.forget_ended(&key);
         self.created.insert(key.clone(), created);
         self.terminated.insert((created, key));

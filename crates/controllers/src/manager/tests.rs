@@ -162,6 +162,7 @@ fn a_watch_that_panics_on_an_object_is_asked_again_and_misses_nothing() {
     assert!(h.world.log.contains("event ConfigMap/a Warning ControllerPanicked fragile panicked on this object"));
     // The manager does not observe this change, and finds it by retrying the watch.
     h.world.apply_line("cm/a data.watch=works");
-    let (view, later) = (h.world.view(), h.world.now.after(Duration::from_millis(5)));
+    let view = h.world.view();
+    let later = h.world.now.after(Duration::from_millis(5));
     assert_eq!(h.manager.next(&view, later, 10).len(), 1);
 }

@@ -69,7 +69,8 @@ impl Controller for EndpointSliceController {
         let rest = REST_PER_POD * pods.len() as u32;
         unchanged.subtract(context.view, &object, &mut pods);
         let plan = Plan { view: context.view, service: &object, value: Service(&value), unchanged: &unchanged };
-        let (actions, existing) = (plan.actions(&pods, &mut self.rng), plan.existing());
+        let actions = plan.actions(&pods, &mut self.rng);
+        let existing = plan.existing();
         let changed: BTreeSet<&ObjectKey> = actions.iter().map(Action::target).collect();
         for slice in existing.iter().filter(|slice| !changed.contains(slice.object.key())) {
             unchanged.note(context.view, &slice.object);
@@ -81,7 +82,8 @@ impl Controller for EndpointSliceController {
     }
 
     fn report(&self, service: &Object, failure: &Failure) -> Option<Action> {
-        let (ObjectKey { namespace, name, .. }, why) = (service.key(), &failure.status.message);
+        let ObjectKey { namespace, name, .. } = service.key();
+        let why = &failure.status.message;
         let message = format!("Error updating Endpoint Slices for Service {namespace}/{name}: {why}");
         Some(warning(service, "FailedToUpdateEndpointSlices", message))
     }
@@ -250,7 +252,8 @@ impl Plan<'_> {
 
     fn endpoint(&self, entry: &PodEntry) -> Value {
         let pod = &entry.pod;
-        let (serving, terminating) = (pod.is_ready(), entry.is_going());
+        let serving = pod.is_ready();
+        let terminating = entry.is_going();
         let ready = self.value.spec().publish_not_ready_addresses() || (serving && !terminating);
         let mut endpoint = json!({
             "addresses": [pod.status.pod_ip],

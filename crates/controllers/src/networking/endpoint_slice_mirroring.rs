@@ -157,7 +157,8 @@ fn endpoint(address: &Value, ready: bool) -> Value {
 }
 
 fn update(endpoints: &Object, slice: &Object, value: &Value, ports: &[Value], wanted: &[Value]) -> Option<Action> {
-    let (labels, value) = (slice_labels(endpoints, MANAGER), EndpointSlice(value));
+    let labels = slice_labels(endpoints, MANAGER);
+    let value = EndpointSlice(value);
     let has =
         |(name, label): (&String, &Value)| slice.metadata().labels.get(name).map(String::as_str) == label.as_str();
     let same_ports = value.ports().json() == ports;

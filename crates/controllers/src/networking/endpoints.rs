@@ -74,7 +74,8 @@ impl Controller for EndpointsController {
             Verb::Patch => ("FailedToUpdateEndpoint", "update endpoint"),
             _ => return failure.warning(service),
         };
-        let (ObjectKey { namespace, name, .. }, why) = (service.key(), &failure.status.message);
+        let ObjectKey { namespace, name, .. } = service.key();
+        let why = &failure.status.message;
         Some(warning(service, reason, format!("Failed to {what} {namespace}/{name}: {why}")))
     }
 }

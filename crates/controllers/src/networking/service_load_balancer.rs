@@ -130,7 +130,8 @@ fn has_taken_port(view: &View, service: &Object, value: Service<'_>) -> bool {
         let has_none = value.status().load_balancer().ingress().is_empty();
         (object.metadata().creation_timestamp, has_none, object.key().clone())
     };
-    let (own, ports) = (rank(service, value), ports(value));
+    let own = rank(service, value);
+    let ports = ports(value);
     view.list(&SERVICES, None)
         .filter(|other| !other.is_terminating() && is_balanced(other))
         .filter_map(|other| Some((other, value_of(view, other)?)))

@@ -45,7 +45,8 @@ fn after_the_machine_slept_every_node_gets_a_whole_grace() {
     h.run_until_idle();
     beat(&mut h, &["a", "b"], 40);
     h.world.now = h.world.now.after(Duration::from_hours(1));
-    let (view, now) = (h.world.view(), h.world.now);
+    let view = h.world.view();
+    let now = h.world.now;
     h.manager.clock_jumped(&view, now);
     h.advance(Duration::from_secs(49));
     assert_eq!(h.world.field("node/a", "status.conditions").matches("Unknown").count(), 0);
@@ -122,7 +123,8 @@ fn a_leader_that_was_busy_waits_for_one_more_heartbeat() {
 
 #[test]
 fn the_count_of_ill_nodes_follows_their_changes() {
-    let (mut h, mut controller) = (harness("node/a Ready=False"), NodeLifecycleController::default());
+    let mut h = harness("node/a Ready=False");
+    let mut controller = NodeLifecycleController::default();
     for (line, ill) in [("node/b Ready=True", 1), ("node/b Ready=Unknown", 2), ("node/a Ready=True", 1)] {
         h.apply(line);
         assert_eq!(controller.count_ill(&h.world.view()), ill);
@@ -133,7 +135,8 @@ fn the_count_of_ill_nodes_follows_their_changes() {
 
 #[test]
 fn a_healthy_node_is_decoded_again_only_after_a_change_or_a_silence() {
-    let (mut world, mut controller) = (World::new("node/a Ready=True"), NodeLifecycleController::default());
+    let mut world = World::new("node/a Ready=True");
+    let mut controller = NodeLifecycleController::default();
     let key = crate::testing::key_of("node/a");
     let mut decodes = |world: &World| {
         let view = world.view();

@@ -19,7 +19,8 @@ const EDITS: [&str; 11] = [
 
 #[track_caller]
 fn assert_equals_a_recount(index: &PodIndex, world: &World) {
-    let (view, now) = (world.view(), world.now.wall);
+    let view = world.view();
+    let now = world.now.wall;
     assert_eq!(format!("{:?}", index.namespaces), format!("{:?}", PodIndex::of(&view).namespaces));
     let all = index.selected("default", &LabelSelector::everything());
     assert!(all.iter().map(|entry| &entry.object).eq(view.list(&PODS, None)));
@@ -37,7 +38,9 @@ fn assert_equals_a_recount(index: &PodIndex, world: &World) {
 
 #[test]
 fn the_index_equals_a_recount_after_any_changes_even_during_a_rebuild() {
-    let (mut world, mut rng, mut index) = (World::new("rs/a\nrs/b"), Rng::seeded(1), PodIndex::default());
+    let mut world = World::new("rs/a\nrs/b");
+    let mut rng = Rng::seeded(1);
+    let mut index = PodIndex::default();
     for round in 0..300 {
         for _ in 0..3 {
             let edit = EDITS[rng.below(EDITS.len() as u64) as usize];

@@ -44,10 +44,12 @@ impl Controller for DisruptionController {
 
     fn reconcile(&mut self, Context { view, pods, now, .. }: Context<'_>, key: &ObjectKey) -> Outcome {
         let Some((object, budget)) = read(view, key) else { return Outcome::default() };
-        let (selector, generation) = (selector_of(&budget), object.metadata().generation);
+        let selector = selector_of(&budget);
+        let generation = object.metadata().generation;
         let pods = pods.selected(&key.namespace, &selector);
         let mut stale = PodDisruptionBudget(&budget).status().disrupted_pods().as_object().cloned().unwrap_or_default();
-        let (mut healthy, mut waits) = (0, Vec::new());
+        let mut healthy = 0;
+        let mut waits = Vec::new();
         for entry in pods.iter().filter(|entry| !entry.is_going()) {
             let name = &*entry.object.key().name;
             let since = stale.get(name).and_then(<Option<Timestamp>>::from_json);
@@ -120,7 +122,8 @@ fn counts(
     spec: PodDisruptionBudgetSpec<'_>,
     pods: &[PodEntry],
 ) -> Result<(i64, i64), String> {
-    let (least, most) = (spec.min_available(), spec.max_unavailable());
+    let least = spec.min_available();
+    let most = spec.max_unavailable();
     if let Some(least) = least.as_i64() {
         return Ok((pods.len() as i64, least));
     }

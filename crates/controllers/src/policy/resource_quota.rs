@@ -36,10 +36,13 @@ impl Controller for ResourceQuotaController {
         let Some(((object, value), quota)) = read(view, key).zip(view.typed::<Quota>(key)) else {
             return Outcome::default();
         };
-        let (hard, namespace) = (ResourceQuota(&value).spec().hard().json(), Some(&*key.namespace));
-        let (mut used, mut outcome) = (Map::new(), Outcome::default());
+        let hard = ResourceQuota(&value).spec().hard().json();
+        let namespace = Some(&*key.namespace);
+        let mut used = Map::new();
+        let mut outcome = Outcome::default();
         for (resource, names) in &quota.names {
-            let (count, mut sums) = (view.count(resource, namespace), Amounts::new());
+            let count = view.count(resource, namespace);
+            let mut sums = Amounts::new();
             if [PODS, SERVICES, PERSISTENT_VOLUME_CLAIMS, RESOURCE_CLAIMS].contains(resource) {
                 outcome.rest += REST_AN_OBJECT * count as u32;
                 for one in view.list(resource, namespace) {

@@ -129,7 +129,8 @@ fn every_controller_has_a_scenario() {
 /// Each line has a refused action, its reports, and the actions that wait for it. All other actions of the scenario have happened.
 #[test]
 fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
-    let (mut table, mut faults) = (String::new(), Vec::new());
+    let mut table = String::new();
+    let mut faults = Vec::new();
     for (controllers, fixture) in scenarios() {
         let mut free = harness(controllers, &fixture, None);
         pass(&mut free, 3);

@@ -45,7 +45,8 @@ impl Controller for EphemeralVolumeController {
     }
 
     fn report(&self, pod: &Object, failure: &Failure) -> Option<Action> {
-        let (claim, why) = (&failure.target.name, &failure.status.message);
+        let claim = &failure.target.name;
+        let why = &failure.status.message;
         let volume = claim.strip_prefix(&*pod.key().name)?.strip_prefix('-')?;
         Some(warning(pod, "FailedBinding", format!("ephemeral volume {volume}: create PVC {claim}: {why}")))
     }

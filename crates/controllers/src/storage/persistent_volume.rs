@@ -72,7 +72,8 @@ impl Controller for PersistentVolumeController {
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
-        let (ObjectKey { namespace, name, .. }, why) = (object.key(), &failure.status.message);
+        let ObjectKey { namespace, name, .. } = object.key();
+        let why = &failure.status.message;
         match failure.verb {
             Verb::Create => {
                 let message = format!("Error creating provisioned PV object for claim {namespace}/{name}: {why}");

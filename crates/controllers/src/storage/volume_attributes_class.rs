@@ -39,7 +39,8 @@ impl Controller for VolumeAttributesClassProtection {
 fn classes_of(_view: &View, user: &Object) -> Vec<ObjectKey> {
     let value = user.value(None);
     // A volume has the first of these fields too.
-    let (spec, status) = (PersistentVolumeClaim(&value).spec(), PersistentVolumeClaim(&value).status());
+    let spec = PersistentVolumeClaim(&value).spec();
+    let status = PersistentVolumeClaim(&value).status();
     let target = status.modify_volume_status().present().map(ModifyVolumeStatus::target_volume_attributes_class_name);
     let names = [spec.volume_attributes_class_name(), status.current_volume_attributes_class_name(), target]
         .into_iter()

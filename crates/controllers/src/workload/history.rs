@@ -64,7 +64,9 @@ pub(crate) struct History {
 impl History {
     /// The history, or the actions that must come first: adopting revisions, or making the template the newest one.
     pub(super) fn of(view: &View, set: &Owner<'_>, hash_label: &str) -> Result<Self, Vec<Action>> {
-        let (selector, mut revisions, mut adoptions) = (selector_of(set.value), Vec::new(), Vec::new());
+        let selector = selector_of(set.value);
+        let mut revisions = Vec::new();
+        let mut adoptions = Vec::new();
         for object in view.list(&CONTROLLER_REVISIONS, Some(&set.object.key().namespace)) {
             match object.metadata().controller() {
                 Some(owner) if Some(&owner.uid) == set.object.metadata().uid.as_ref() => {

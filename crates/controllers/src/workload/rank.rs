@@ -25,7 +25,8 @@ pub(crate) fn first_to_go(
     let neighbours = neighbours(context, set);
     let mut ranked: Vec<&PodEntry> = active.iter().collect();
     ranked.sort_by_cached_key(|entry| {
-        let (pod, metadata) = (&entry.pod, entry.object.metadata());
+        let pod = &entry.pod;
+        let metadata = entry.object.metadata();
         let together = neighbours.get(pod.spec.node_name.as_str()).copied().unwrap_or(0);
         (
             !pod.spec.node_name.is_empty(),

@@ -99,7 +99,9 @@ impl Slotted {
             Ok(history) => history,
             Err(first) => return [actions, first].concat().into(),
         };
-        let (mut ended, mut waits, mut events) = (Vec::new(), Vec::new(), Vec::new());
+        let mut ended = Vec::new();
+        let mut waits = Vec::new();
+        let mut events = Vec::new();
         for entry in pods.iter().filter(|entry| entry.pod.is_terminal() && !entry.is_going()) {
             let hold = progress.holds.entry((kind.slot_of)(view, entry)).or_default();
             if let Some((wait, _)) = hold.note(now, &object, std::slice::from_ref(entry)) {

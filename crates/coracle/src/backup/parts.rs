@@ -77,7 +77,8 @@ impl Writer {
         for volume in local {
             // The volume of a fake node has no folder, and a new one has none yet.
             if volume.value(None)["metadata"]["annotations"][FOLDER].is_string() {
-                let (name, node) = (volume.key().name.to_string(), volume.attribute(attribute::NODE));
+                let name = volume.key().name.to_string();
+                let node = volume.attribute(attribute::NODE);
                 let files = volumes.files(node, &name).await.map_err(|why| format!("node {node:?}: {why}"));
                 self.add(&Part::Volume { name, claim: volume.attribute(attribute::CLAIM).to_owned() }, files).await?;
             }

@@ -107,7 +107,8 @@ impl ClusterBuilder {
     /// Refuses an unusable pod range.
     pub(crate) fn check_pod_range(&self) -> Result<(), String> {
         let Some((network, prefix)) = self.pod_range else { return Ok(()) };
-        let (first, usual) = (u32::from(network), ServerOptions::default());
+        let first = u32::from(network);
+        let usual = ServerOptions::default();
         let common_bits = (first ^ u32::from(usual.ranges.service_network)).leading_zeros();
         let why = if !(8..=20).contains(&prefix) {
             "needs a prefix of 8 to 20 bits"

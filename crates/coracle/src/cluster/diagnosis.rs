@@ -28,7 +28,8 @@ fn absent(view: &View, key: &ObjectKey) -> Vec<String> {
 }
 
 fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
-    let (value, metadata) = (object.value(None), object.metadata());
+    let value = object.value(None);
+    let metadata = object.metadata();
     let mut lines = vec![match &value["status"] {
         Value::Null => "the object exists and has no status".to_owned(),
         status => format!("status: {status}"),
@@ -39,7 +40,9 @@ fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
     if metadata.deletion_timestamp.is_some() {
         lines.push(format!("the object is being deleted; finalizers: {:?}", metadata.finalizers));
     }
-    let (mut family, mut uids, mut next) = (vec![object], BTreeSet::new(), 0);
+    let mut family = vec![object];
+    let mut uids = BTreeSet::new();
+    let mut next = 0;
     while let Some(&member) = family.get(next) {
         if let Some(uid) = member.metadata().uid.as_ref().filter(|uid| uids.insert(uid.as_str())) {
             family.extend(view.owned_by(uid).take(DEPENDENTS_MAX - family.len()));
@@ -56,7 +59,8 @@ fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
     let mut warnings: Vec<_> = view.list(&EVENTS, None).filter(concerns).collect();
     warnings.sort_by_key(|event| event.revision());
     lines.extend(warnings.iter().rev().take(LISTED_MAX).map(|event| {
-        let (kind, name) = (event.attribute("involvedObject.kind"), event.attribute("involvedObject.name"));
+        let kind = event.attribute("involvedObject.kind");
+        let name = event.attribute("involvedObject.name");
         format!("warning about {kind} {name}: {}", reason(&event.value(None)))
     }));
     lines

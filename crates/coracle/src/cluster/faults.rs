@@ -126,7 +126,8 @@ impl Cluster {
             container: text(&status["name"]),
             instance: status["restartCount"].as_u64().unwrap_or_default() as u32,
         };
-        let (containers, node): (Vec<_>, _) = (running.map(id).collect(), text(&object["spec"]["nodeName"]));
+        let containers: Vec<_> = running.map(id).collect();
+        let node = text(&object["spec"]["nodeName"]);
         if containers.is_empty() || self.process.peers.elsewhere(&node).is_some() {
             return Err(Error::new(ErrorKind::Invalid, format!("pod {pod} runs no container in this process")));
         }

@@ -53,10 +53,13 @@ impl Cluster {
     }
 
     fn dialer(&self) -> impl Fn(Destination) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync + use<> {
-        let (servers, spin, stopped) =
-            (Arc::clone(&self.servers), Arc::clone(&self.spin), self.process.shutdown.clone());
+        let servers = Arc::clone(&self.servers);
+        let spin = Arc::clone(&self.spin);
+        let stopped = self.process.shutdown.clone();
         move |to| {
-            let (servers, spin, stopped) = (Arc::clone(&servers), Arc::clone(&spin), stopped.clone());
+            let servers = Arc::clone(&servers);
+            let spin = Arc::clone(&spin);
+            let stopped = stopped.clone();
             Box::pin(async move {
                 spin.note(|| format!("CONNECT {}:{}", to.host, to.port));
                 let server = servers.connect(None).await?;

@@ -132,7 +132,9 @@ mod tests {
 
     #[test]
     fn a_loop_is_named_after_any_number_of_single_requests_and_a_long_pause_counts_little() {
-        let (mut burst, at, real) = (Burst::default(), coracle_base::Instant::ZERO, Instant::now());
+        let mut burst = Burst::default();
+        let at = coracle_base::Instant::ZERO;
+        let real = Instant::now();
         for number in 0..3 * NAMES_MAX {
             burst.add(at, real, || format!("GET /{number}"));
         }

@@ -151,7 +151,8 @@ impl ComponentClient {
 
     /// The stub for a pod on another member. Asking for its signature runs no guest, so a lost answer is only a refusal.
     async fn stub(&self, reach: &Reach, pod: &CalleePod) -> Result<Arc<Stub>, Attempt<Output>> {
-        let (stubs, key) = (&reach.images.stubs, (pod.pod.clone(), self.container.clone()));
+        let stubs = &reach.images.stubs;
+        let key = (pod.pod.clone(), self.container.clone());
         if let Some(stub) = stubs.find(&key) {
             return Ok(stub);
         }

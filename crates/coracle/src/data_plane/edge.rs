@@ -16,7 +16,8 @@ const DEFAULT_HOST: &str = "ingress.coracle.invalid";
 
 /// Returns the address of the DNS, if this member serves it on the machine.
 pub(super) async fn start(process: &Process, member: &mut Member) -> Result<Option<SocketAddr>, Error> {
-    let (settings, plane) = (&process.settings, Arc::clone(&member.api.data_plane));
+    let settings = &process.settings;
+    let plane = Arc::clone(&member.api.data_plane);
     let opens = if process.is_single() { Opens::Always } else { Opens::WhileLeading };
     if let Some(address) = settings.node_ports() {
         member.spawn(

@@ -255,7 +255,8 @@ impl Injector {
 
     /// Begins the fault of a watch.
     pub(crate) fn hold(&self, fault: &Fault) -> Hold {
-        let (hold, mut state) = (Hold::new(fault.duration()), self.state());
+        let hold = Hold::new(fault.duration());
+        let mut state = self.state();
         state.holds.retain(|holding| !holding.ended.is_cancelled());
         state.holds.push(Holding { ended: hold.ended.clone(), steps: fault.steps });
         hold
@@ -281,7 +282,9 @@ impl Injector {
 
     /// Keeps a view for the next list of a watch's client.
     pub(crate) fn fall_behind(&self, watch: &Subject, view: View) {
-        let (user, resource, until) = (watch.user.clone(), watch.resource.clone(), Instant::now() + OLDER_VIEW_WAIT);
+        let user = watch.user.clone();
+        let resource = watch.resource.clone();
+        let until = Instant::now() + OLDER_VIEW_WAIT;
         let older = &mut self.state().older;
         older.push_front(Older { user, resource, view, until, is_listed: false });
         older.truncate(OLDER_VIEWS_MAX);

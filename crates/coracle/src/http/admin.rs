@@ -77,12 +77,14 @@ pub(super) async fn serve(
     }
     match (path, &parts.method) {
         ("/metrics", &Method::GET) => {
-            let (plane, peers) = (statistics(server).await, server.api.peers.network().map(|network| &network.traffic));
+            let plane = statistics(server).await;
+            let peers = server.api.peers.network().map(|network| &network.traffic);
             let text = server.metrics.text((&server.api.options, &server.replica.view()), plane, peers);
             Ok(body::plain(crate::metrics::negotiate(text, super::accept(&parts.headers).as_deref())))
         }
         ("/coracle/v1/images", &Method::GET) if parts.uri.query().is_some() => {
-            let (name, server) = (name(parts)?, Arc::clone(server));
+            let name = name(parts)?;
+            let server = Arc::clone(server);
             let copies = server.api.copies();
             // Only a node with the program can describe it. A container image has no details.
             let canonical = coracle_runtime::canonical_image_name(&name).unwrap_or_default();
@@ -214,7 +216,8 @@ async fn transfer(
     let pairs = query(parts.uri.query().unwrap_or_default());
     let [node, name, checksum, upload, offset] = ["node", "name", "checksum", "upload", "offset"]
         .map(|wanted| pairs.iter().find(|(key, _)| key == wanted).map_or("", |(_, value)| value.as_str()));
-    let (copies, volumes) = (server.api.copies(), server.api.volumes());
+    let copies = server.api.copies();
+    let volumes = server.api.volumes();
     let answer = match (path, &parts.method) {
         (IMAGE_OFFER, &Method::POST) => copies.offer(name).await.map(|()| Body::empty()),
         (IMAGE_CONTENTS, &Method::GET) => copies.contents(node, name, checksum).await.map(Body::from_stream),

@@ -41,7 +41,8 @@ impl Audited {
         };
         let Some(mut record) = Record::begin(&log.policy, &request, &arrival) else { return Self(None) };
         log.write(record.line(Stage::RequestReceived, None, arrival.received)).await;
-        let (log, server) = (Arc::clone(log), Arc::clone(server));
+        let log = Arc::clone(log);
+        let server = Arc::clone(server);
         Self(Some(Recording { log, server, record, answered: None, is_stream: false }))
     }
 

@@ -186,7 +186,8 @@ mod tests {
     async fn frames_of_http_2_fill_tls_records() {
         let response = respond(list(), &asked(Method::GET, Version::HTTP_2, "identity"));
         let mut body = response.into_body();
-        let (mut all, mut full) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut full = 0;
         while let Some(frame) = body.frame().await {
             let data = frame.unwrap().into_data().unwrap();
             assert!(!data.is_empty() && data.len() <= FRAME_BYTES);

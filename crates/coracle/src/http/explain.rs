@@ -145,7 +145,8 @@ impl Caller<'_> {
         if draft.wanted.is_empty() {
             return Ok(draft);
         }
-        let (mut logs, mut unread) = (Vec::new(), None);
+        let mut logs = Vec::new();
+        let mut unread = None;
         let reading: Vec<_> = draft.wanted.iter().map(|log| timeout(WAIT, self.lines(&key.namespace, log))).collect();
         let read = futures_util::future::join_all(reading).await;
         for (log, lines) in draft.wanted.into_iter().zip(read) {

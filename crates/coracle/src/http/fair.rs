@@ -297,9 +297,11 @@ enum Asked {
 impl Client {
     /// Takes one request off the rate; false when nothing is left of it.
     fn spend(&mut self, rate: u32) -> bool {
-        let (now, rate) = (Instant::now(), f64::from(rate));
+        let now = Instant::now();
+        let rate = f64::from(rate);
         let earned = now.duration_since(self.at).as_secs_f64() * rate;
-        (self.tokens, self.at) = ((self.tokens + earned).min(rate * RATE_SECONDS), now);
+        self.tokens = (self.tokens + earned).min(rate * RATE_SECONDS);
+        self.at = now;
         let enough = self.tokens >= 1.0;
         if enough {
             self.tokens -= 1.0;
@@ -386,7 +388,8 @@ mod tests {
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = Vec::new();
         let mut wait = |client: &'static str| {
-            let (turns, order) = (Arc::clone(&turns), Arc::clone(&order));
+            let turns = Arc::clone(&turns);
+            let order = Arc::clone(&order);
             tasks.push(tokio::spawn(async move {
                 let turn = turns.take(client).await.unwrap();
                 order.lock().unwrap().push(client);

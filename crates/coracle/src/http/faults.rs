@@ -194,7 +194,8 @@ impl Watch {
     /// The last frame of a watch whose revision the server has lost.
     fn expire(&mut self) -> Bytes {
         self.note("ends with 410");
-        (self.frames, self.older) = (stream::empty().boxed(), None);
+        self.frames = stream::empty().boxed();
+        self.older = None;
         let status =
             Status::failure(410, Some(Reason::Expired), "The resourceVersion for the provided watch is too old.");
         [br#"{"type":"ERROR","object":"#, &status.to_json()[..], b"}\n"].concat().into()

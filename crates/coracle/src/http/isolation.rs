@@ -61,7 +61,8 @@ async fn until_idle() {
 }
 
 async fn creates_at_once(cluster: &Cluster, user: UserInfo) -> bool {
-    let (began, map) = (cluster.now(), r#"{"metadata": {"generateName": "a"}}"#);
+    let began = cluster.now();
+    let map = r#"{"metadata": {"generateName": "a"}}"#;
     send(cluster, user, "POST", MAPS, map.into()).await.status() == 201 && cluster.now() == began
 }
 
@@ -117,7 +118,8 @@ async fn bodies_that_never_come_hold_no_request_slot() {
 #[tokio::test(start_paused = true)]
 async fn the_watches_of_a_namespace_count_together_and_the_administrator_has_room_of_its_own() {
     let cluster = cluster(Limits { streams: 8, streams_per_client: 4, ..Limits::default() }).await;
-    let (mut open, mut counts) = (Vec::new(), Vec::new());
+    let mut open = Vec::new();
+    let mut counts = Vec::new();
     for namespace in ["a", "b", "c", "d", "e"] {
         for name in ["0", "1", "2", "3", "4", "5", "6", "7"] {
             open.push(send(&cluster, account(namespace, name), "GET", WATCH, Body::empty()).await);

@@ -87,7 +87,8 @@ pub(crate) async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors:
             tracing::debug!(%from, "too many connections are open");
             continue;
         };
-        let (doors, server) = (doors.clone(), Arc::clone(&server));
+        let doors = doors.clone();
+        let server = Arc::clone(&server);
         tokio::spawn(async move {
             tokio::select! {
                 () = connection(&server, doors, (stream, from), counted.reserved.clone()) => {}
@@ -143,7 +144,8 @@ async fn connection(
         let holder = Holder::User { name: user.name.clone(), signed_at: crate::tls::signed_at(certificate) };
         Some((Certified { user, expires: crate::tls::end_of(certificate)? }, Credential::new(&identity, holder)))
     });
-    let (movement, stall) = (Arc::new(Movement::default()), server.access.requests.limits().stall);
+    let movement = Arc::new(Movement::default());
+    let stall = server.access.requests.limits().stall;
     let outside = Outside { movement: Arc::clone(&movement), from: from.ip() };
     let own = Arc::clone(server);
     let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
@@ -155,7 +157,8 @@ async fn connection(
         if let Some(reserved) = &reserved {
             request.extensions_mut().insert(Arc::clone(reserved));
         }
-        let (is_head, own) = (request.method() == http::Method::HEAD, Arc::clone(&own));
+        let is_head = request.method() == http::Method::HEAD;
+        let own = Arc::clone(&own);
         // The box keeps hyper from copying the large future. With HTTP/2, hyper would send a body for HEAD.
         discard_unread(request, |request| Box::pin(super::respond(own, request.map(Body::new))))
             .map(move |response| Ok::<_, Infallible>(if is_head { response.map(|_| Body::empty()) } else { response }))

@@ -61,7 +61,9 @@ impl RequestBody {
     ///
     /// 413 beyond `limit` bytes, 408 after the time that a client may stall, and 429 when the flow has no room.
     pub(crate) async fn read(&mut self, server: &HttpServer, limit: usize) -> Result<Bytes, Status> {
-        let (mut body, mut bytes, mut began) = (self.take(), Vec::new(), Instant::now());
+        let mut body = self.take();
+        let mut bytes = Vec::new();
+        let mut began = Instant::now();
         let declared = body.size_hint().upper().map_or(limit, |declared| declared.min(limit as u64) as usize);
         let stall = server.access.requests.limits().stall;
         while let Some(frame) = timeout_at(began + stall, body.frame()).await.map_err(|_| late())? {

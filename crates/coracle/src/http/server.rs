@@ -142,12 +142,14 @@ impl Interception {
         request: Request,
         turn: Option<&mut Turn>,
     ) -> Option<Answer> {
-        let (injector, effect) = (&self.tested.injector, self.fault.as_ref().map(Fault::effect));
+        let injector = &self.tested.injector;
+        let effect = self.fault.as_ref().map(Fault::effect);
         if effect == Some(Effect::Conflict) {
             self.change_object(server, &request).await;
         }
         let revision = || server.replica.view().object(&self.info.key).map(|object| object.revision());
-        let (before, is_dry_run) = (revision(), request.param("dryRun").is_some());
+        let before = revision();
+        let is_dry_run = request.param("dryRun").is_some();
         let older = self.accepts_stale.then(|| injector.older_view(&self.subject)).flatten();
         let answer = match (&self.fault, older) {
             (Some(fault), _) if fault.effect() == Effect::Error => Answer::Response(refusal(fault.code()).into()),
@@ -172,7 +174,8 @@ impl Interception {
         let answer = match effect {
             Some(Effect::ErrorAfterWrite) => {
                 let status = Status::failure(500, None, "etcdserver: request timed out");
-                (outcome.code, outcome.message) = (Some(status.code), status.message.clone());
+                outcome.code = Some(status.code);
+                outcome.message = status.message.clone();
                 Some(Answer::Response(status.into()))
             }
             Some(Effect::LostAnswer | Effect::Crash) => {

@@ -40,7 +40,8 @@ pub(super) async fn image(server: &Arc<HttpServer>, name: String, body: Body) ->
 
 /// Splits a body into the first bytes, which identify its format, and the rest.
 async fn begin(body: Body, stall: Duration) -> Result<(Bytes, BodyDataStream), Status> {
-    let (mut pieces, mut head) = (body.into_data_stream(), Vec::new());
+    let mut pieces = body.into_data_stream();
+    let mut head = Vec::new();
     while head.len() < ARCHIVE_HEAD_BYTES {
         match tokio::time::timeout(stall, pieces.next()).await.map_err(|_| late())? {
             None => break,

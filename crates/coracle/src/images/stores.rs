@@ -26,7 +26,8 @@ impl Wasm {
         name: &str,
         work: impl FnOnce(&WasmRuntime, &str) -> Result<T, coracle_images::Error> + Send + 'static,
     ) -> Result<T, String> {
-        let (runtime, name) = (Arc::clone(&self.0), name.to_owned());
+        let runtime = Arc::clone(&self.0);
+        let name = name.to_owned();
         let done =
             tokio::task::spawn_blocking(move || work(&runtime, &name)).await.map_err(|error| error.to_string())?;
         done.map_err(|error| match std::error::Error::source(&error) {
@@ -120,7 +121,8 @@ impl Store for coracle_runtime_docker::DockerRuntime {
 
     fn receive<'a>(&'a self, version: &'a ImageVersion, contents: Chunks) -> Work<'a, Work<'a, ()>> {
         Box::pin(async move {
-            let (engine, mut left) = (self.engine_images()?, super::ARCHIVE_BYTES_MAX);
+            let engine = self.engine_images()?;
+            let mut left = super::ARCHIVE_BYTES_MAX;
             let bounded = contents.map(move |chunk| {
                 let chunk = chunk?;
                 left = left.checked_sub(chunk.len() as u64).ok_or(std::io::ErrorKind::FileTooLarge)?;

@@ -90,7 +90,8 @@ pub(crate) async fn create(api: &ApiServer, maker: MemberId, asked: &Value) -> R
     sweep(api).await;
     make_room(api).await?;
     let random = random_token().map_err(|error| Status::internal(error.to_string()))?;
-    let (id, secret) = (&random[..ID_CHARS], &random[ID_CHARS..ID_CHARS + SECRET_CHARS]);
+    let id = &random[..ID_CHARS];
+    let secret = &random[ID_CHARS..ID_CHARS + SECRET_CHARS];
     let expires = (api.replica.now().wall + life).rfc3339();
     let identity = api.keyring.identity();
     let ca = ca_hash(&identity.authority.certificate).ok_or_else(|| Status::internal("the authority has no hash"))?;

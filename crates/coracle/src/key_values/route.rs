@@ -108,7 +108,8 @@ async fn call(store: &KeyValues, bucket: &Bucket, call: KeyValueCall) -> Result<
 
 /// All keys of a bucket, in order. The bound of a ServiceAccount ends the pages.
 async fn keys(store: &KeyValues, bucket: &Bucket) -> Result<Vec<String>, Status> {
-    let (mut all, mut after) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut after = None;
     loop {
         let (keys, next) = call(store, bucket, KeyValueCall::Keys { after }).await?.page().map_err(failure)?;
         all.extend(keys);

@@ -95,7 +95,8 @@ impl Server {
             let mut connection = if let Some(idle) = idle {
                 idle
             } else {
-                let (address, secret) = (Address::of_secret(&secret.value(None))?, secret.revision());
+                let address = Address::of_secret(&secret.value(None))?;
+                let secret = secret.revision();
                 let connecting = self.io.spawn(connect(Arc::clone(plane), pod.clone(), address, secret));
                 AbortOnDropHandle::new(connecting).await.map_err(|error| error.to_string())??
             };

@@ -30,7 +30,8 @@ pub(crate) struct TokenPublisher {
 impl TokenPublisher {
     /// Runs until the member stops.
     pub(crate) async fn run(self) {
-        let (mut trust, mut has_failed) = (self.keyring.subscribe(), false);
+        let mut trust = self.keyring.subscribe();
+        let mut has_failed = false;
         let keeping = async {
             loop {
                 let failure = self.publish().await.err();
@@ -56,7 +57,8 @@ impl TokenPublisher {
             let saved = tokio::task::spawn_blocking(move || keyring.save()).await;
             saved.map_err(Status::internal)?.map_err(Status::internal)?;
         }
-        let (name, generation) = (administrator(self.id), trust.identity.generation());
+        let name = administrator(self.id);
+        let generation = trust.identity.generation();
         let wanted = {
             let view = self.replica.last_view();
             // Members without a key of their own share one process, and its token.
@@ -75,7 +77,8 @@ impl TokenPublisher {
 /// Revokes every certificate that has been signed for a user. Later certificates are valid.
 pub(crate) async fn revoke_user(replica: &Replica, user: &str) -> Result<(), Status> {
     for _ in 0..TRIES {
-        let (view, mut transaction) = (replica.view(), Transaction::default());
+        let view = replica.view();
+        let mut transaction = Transaction::default();
         let mut users = Revocations::of(&view).map_err(Status::internal)?.users;
         users.insert(user.to_owned(), view.revision().0);
         if users.len() > REVOKED_USERS_MAX {

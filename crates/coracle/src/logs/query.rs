@@ -80,7 +80,8 @@ impl LogStore {
             Some(now.wall - std::time::Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
         });
         let next = first_line(log, &query, since);
-        let (changes, left) = (log.changes.subscribe(), query.options.limit_bytes);
+        let changes = log.changes.subscribe();
+        let left = query.options.limit_bytes;
         drop(instances);
         let logs = SharedLogs::clone(logs);
         Some(Reader { logs, query, number, changes, next, in_line: false, since, left, done: false })

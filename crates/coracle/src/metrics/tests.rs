@@ -129,7 +129,8 @@ async fn a_transfer_of_the_leadership_shows_in_the_term_the_role_and_the_queues(
 
 #[tokio::test]
 async fn two_machines_count_their_commits_and_their_traffic_and_every_metric_is_documented() {
-    let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let first = tempfile::tempdir().unwrap();
+    let second = tempfile::tempdir().unwrap();
     let machine = |name, path| Cluster::builder().nodes(0).name(name).data_dir(path).listen(([127, 0, 0, 1], 0).into());
     let cluster = machine("first", first.path()).start().await.unwrap();
     let token = send(&cluster, "POST", "/coracle/v1/tokens", "{}").await;
@@ -168,7 +169,8 @@ async fn a_client_gets_open_metrics_only_when_it_asks_for_them() {
         let response = router(cluster.server()).oneshot(scrape).await.unwrap();
         assert_eq!(response.headers()["content-type"], content_type);
         let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
-        let (text, name) = (str::from_utf8(&bytes).unwrap(), format!("etcd_server_proposals_failed{suffix}"));
+        let text = str::from_utf8(&bytes).unwrap();
+        let name = format!("etcd_server_proposals_failed{suffix}");
         assert!(text.contains(&format!("# HELP {name} W")) && text.contains(&format!("# TYPE {name} counter\n")));
         assert_eq!((count(text, "etcd_server_proposals_failed_total"), text.ends_with("# EOF\n")), (0, end));
     }

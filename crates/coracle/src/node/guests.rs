@@ -202,7 +202,8 @@ impl Guests {
         for mount in &mut spec.mounts {
             let volume = docker.volume_of(&sandbox, &mount.volume).await?;
             mount.read_only |= volume.read_only;
-            let (expects, protected) = (volume.expects, volume.protected);
+            let expects = volume.expects;
+            let protected = volume.protected;
             let source = VolumeSource::HostPath {
                 path: text_of(volume.path)?,
                 expects,
@@ -290,7 +291,9 @@ impl Guests {
         let network = self.pods().get(pod).and_then(|pod| pod.network.clone());
         let network = network.ok_or(io::ErrorKind::NetworkDown)?;
         let (wasm, _) = self.runtimes.get().ok_or(io::ErrorKind::NetworkDown)?;
-        let (wasm, pod, closed) = (wasm.clone(), pod.clone(), CancellationToken::new());
+        let wasm = wasm.clone();
+        let pod = pod.clone();
+        let closed = CancellationToken::new();
         let _threads = self.threads.enter();
         let port = if datagrams {
             let socket = UdpSocket::from_std(network.bind(at)?)?;
@@ -314,7 +317,8 @@ fn text_of(path: std::path::PathBuf) -> Result<String, String> {
 /// Forwards a port's clients to its guest until the port closes.
 async fn accept(wasm: Weak<WasmRuntime>, pod: Uid, port: u16, listener: TcpListener, closed: CancellationToken) {
     let serve = |client, from| {
-        let (wasm, spec) = (wasm.clone(), StreamSpec::Port { pod: pod.clone(), port, from: Some(from) });
+        let wasm = wasm.clone();
+        let spec = StreamSpec::Port { pod: pod.clone(), port, from: Some(from) };
         async move {
             let Some(wasm) = wasm.upgrade() else { return };
             if let Err(error) = join(&wasm, spec, client).await {
@@ -327,7 +331,8 @@ async fn accept(wasm: Weak<WasmRuntime>, pod: Uid, port: u16, listener: TcpListe
 
 /// The same for datagrams.
 async fn receive(wasm: Weak<WasmRuntime>, pod: Uid, port: u16, socket: UdpSocket, closed: CancellationToken) {
-    let (socket, flows) = (Arc::new(socket), Flows::default());
+    let socket = Arc::new(socket);
+    let flows = Flows::default();
     let begin = |ends: Ends, datagram| {
         let Some(wasm) = wasm.upgrade() else { return };
         let opening = wasm.open(StreamSpec::Datagrams { pod: pod.clone(), port, from: Some(ends.0) });

@@ -85,7 +85,8 @@ impl RuntimeHost for Host {
     }
 
     fn connect(&self, from: &Uid, to: Destination) -> Connecting {
-        let (plane, from) = (self.data_plane(), from.clone());
+        let plane = self.data_plane();
+        let from = from.clone();
         Box::pin(async move {
             let plane = plane?;
             dialer::dial_from_pod(&plane, &from, &to).await
@@ -108,8 +109,12 @@ impl RuntimeHost for Host {
     }
 
     fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
-        let (store, from, bucket) = (Arc::clone(&self.key_values), from.clone(), bucket.to_owned());
-        let (plane, news, node) = (self.data_plane(), self.news.clone(), self.node.clone());
+        let store = Arc::clone(&self.key_values);
+        let from = from.clone();
+        let bucket = bucket.to_owned();
+        let plane = self.data_plane();
+        let news = self.news.clone();
+        let node = self.node.clone();
         Box::pin(async move {
             let warn = |message| {
                 let event = RuntimeEvent::KeyValueFailed { pod: from.clone(), message };
@@ -128,7 +133,8 @@ impl RuntimeHost for Host {
     }
 
     fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {
-        let (plane, from) = (self.data_plane(), from.clone());
+        let plane = self.data_plane();
+        let from = from.clone();
         Box::pin(async move {
             let plane = plane?;
             dialer::datagrams_from_pod(&plane, &from, port, to).await
@@ -136,7 +142,9 @@ impl RuntimeHost for Host {
     }
 
     fn resolve(&self, from: &Uid, name: &str) -> Resolving {
-        let (plane, from, name) = (self.data_plane(), from.clone(), name.to_owned());
+        let plane = self.data_plane();
+        let from = from.clone();
+        let name = name.to_owned();
         Box::pin(async move {
             let plane = plane?;
             dialer::resolve(&plane, &from, &name).await

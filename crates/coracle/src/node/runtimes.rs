@@ -193,10 +193,13 @@ impl Runtimes {
 
     /// Gets an image whose runtime is unknown: checks both stores, then asks each runtime to pull it.
     fn pull(&self, pull: PullId, image: String, policy: PullPolicy, command: RuntimeCommand) {
-        let (wasm, docker, known) = (Arc::clone(&self.wasm), Arc::clone(&self.docker), Arc::clone(&self.known));
+        let wasm = Arc::clone(&self.wasm);
+        let docker = Arc::clone(&self.docker);
+        let known = Arc::clone(&self.known);
         let Ok(handle) = Handle::try_current() else { return wasm.command(command) };
         handle.spawn(async move {
-            let (name, looking) = (image.clone(), Arc::clone(&wasm));
+            let name = image.clone();
+            let looking = Arc::clone(&wasm);
             let is_wasm = tokio::task::spawn_blocking(move || looking.has(&name)).await.unwrap_or(false);
             if is_wasm {
                 return wasm.command(command);
@@ -254,7 +257,8 @@ impl Runtime for Runtimes {
         if !self.known.guests.are_in(pod) {
             return self.of_pod(pod).open(spec);
         }
-        let (guest, docker) = (self.wasm.open(spec.clone()), Arc::clone(&self.docker));
+        let guest = self.wasm.open(spec.clone());
+        let docker = Arc::clone(&self.docker);
         Box::pin(async move {
             match guest.await {
                 Ok(guest) => Ok(guest),

@@ -170,7 +170,8 @@ impl Network {
 
     /// Sends a whole state, and begins again where a connection broke; false when it did not get there.
     pub(super) async fn send_state(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
-        let (mark, bytes) = (snapshot.mark, snapshot.state.clone());
+        let mark = snapshot.mark;
+        let bytes = snapshot.state.clone();
         let Ok(state) = tokio::task::spawn_blocking(move || StateId::of(mark, &bytes)).await else { return false };
         for attempt in 1..=TRIES {
             match self.try_state(to, &state, &snapshot).await {
@@ -533,7 +534,8 @@ async fn answer(network: &Arc<Network>, from: MemberId, mut request: Request<Bod
             if message.snapshot_mark() != Some(id.mark) {
                 return Err(bad("the message describes another snapshot"));
             }
-            let (incoming, mark) = (Arc::clone(network), id.mark);
+            let incoming = Arc::clone(network);
+            let mark = id.mark;
             let state = tokio::task::spawn_blocking(move || incoming.incoming.finish(from, &id)).await;
             let state = state.map_err(failed)?.map_err(failed)?;
             let snapshot = SentSnapshot { from, message, mark, state };

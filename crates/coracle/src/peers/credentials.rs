@@ -91,7 +91,9 @@ impl Credentials {
             client.alpn_protocols = vec![protocol.to_vec()];
             Ok::<_, Error>(Arc::new(client))
         };
-        let (control, bulk, path) = (client(CONTROL)?, client(BULK)?, client(PATH)?);
+        let control = client(CONTROL)?;
+        let bulk = client(BULK)?;
+        let path = client(PATH)?;
         Ok(Self { id, key, is_worker: authority.key.is_empty(), server: Arc::new(server), control, bulk, path })
     }
 
@@ -172,11 +174,13 @@ mod tests {
     fn a_members_certificate_says_its_id_and_key_and_passes_at_any_time_of_a_wrong_clock() {
         use rustls::pki_types::UnixTime;
 
-        let (authority, key) = (Authority::generate("coracle-peer-ca").unwrap(), tls::new_key().unwrap());
+        let authority = Authority::generate("coracle-peer-ca").unwrap();
+        let key = tls::new_key().unwrap();
         let signed = tls::certified(&sign(MemberId(7), &authority, &key).unwrap(), &key).unwrap();
         assert_eq!(peer_of(Some(&signed.cert)), Some((MemberId(7), identity(&key))));
         let verifier = WebPkiClientVerifier::builder_with_provider(authority.roots().unwrap(), provider());
-        let (verifier, now) = (verifier.build().unwrap(), UnixTime::now().as_secs());
+        let verifier = verifier.build().unwrap();
+        let now = UnixTime::now().as_secs();
         for seconds in [60, now - 7_200, now + 400 * 86_400] {
             let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
             verifier.verify_client_cert(&signed.cert[0], &[], time).unwrap();

@@ -188,7 +188,9 @@ impl Network {
         if addresses.is_empty() {
             return Err(io::Error::new(io::ErrorKind::NotFound, "no known address"));
         }
-        let (mut waiting, mut tried, mut failures) = (addresses.iter(), FuturesUnordered::new(), Vec::new());
+        let mut waiting = addresses.iter();
+        let mut tried = FuturesUnordered::new();
+        let mut failures = Vec::new();
         loop {
             if let Some(address) = waiting.next() {
                 tried.push(async move { (address, self.connect_at(to, address, protocol).await) });

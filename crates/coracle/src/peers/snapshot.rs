@@ -108,7 +108,8 @@ impl Incoming {
         };
         let mut names: Vec<String> = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
         names.sort();
-        let (mut end, mut pieces) = (0, Vec::new());
+        let mut end = 0;
+        let mut pieces = Vec::new();
         for name in names {
             let range = name.split_once('-').and_then(|(a, b)| Some((a.parse::<u64>().ok()?, b.parse::<u64>().ok()?)));
             if let Some((start, after)) = range.filter(|(start, after)| *start == end && after > start) {

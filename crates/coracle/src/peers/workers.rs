@@ -48,7 +48,8 @@ pub(super) async fn answer(
     request: Request<Body>,
     replace_feed: impl FnOnce() -> CancellationToken,
 ) -> Result<Body, Status> {
-    let (flow, (parts, body)) = (server.access.requests.flow(&UserInfo::node(node)), request.into_parts());
+    let flow = server.access.requests.flow(&UserInfo::node(node));
+    let (parts, body) = request.into_parts();
     let mut body = RequestBody::admit(Some(&flow), body)?;
     let asked = body.read(server, if parts.uri.path() == CALL { CALL_BYTES_MAX } else { INTERFACES_BYTES_MAX }).await?;
     let turn = flow.turn().await?;
@@ -96,7 +97,8 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Status> {
 }
 
 async fn call(server: &Arc<HttpServer>, record: MemberRecord, call: Call) -> Result<Vec<u8>, Status> {
-    let (replica, node) = (&server.replica, &record.name);
+    let replica = &server.replica;
+    let node = &record.name;
     match call {
         Call::Read => {}
         Call::Heartbeat => replica.brain.try_send(Input::Heartbeat(record.name)),
@@ -154,13 +156,14 @@ fn feed(server: Arc<HttpServer>, id: MemberId, feed: Feed, replaced: Cancellatio
             server.replica.read().await.ok()?;
             confirmed = Instant::now();
         }
-        let (view, options) = (views.borrow_and_update().clone(), Arc::clone(&server.api.options));
+        let view = views.borrow_and_update().clone();
+        let options = Arc::clone(&server.api.options);
         // After a removal, the name may be another machine's.
         MemberRecord::find(&view, id).filter(|record| record.wants == Wants::Worker)?;
-        let ((leader, voters), key_generation) =
-            (server.replica.leader_and_voters(), server.api.keyring.trust().key_generation);
-        let (end, began) =
-            (Item::End(Position { revision: view.revision(), key_generation, leader, voters }), Instant::now());
+        let (leader, voters) = server.replica.leader_and_voters();
+        let key_generation = server.api.keyring.trust().key_generation;
+        let end = Item::End(Position { revision: view.revision(), key_generation, leader, voters });
+        let began = Instant::now();
         let (items, feed) = tokio::task::spawn_blocking(move || (feed.poll(&options, &view), feed)).await.ok()?;
         let rested = Instant::now() + (began.elapsed() * REST_FACTOR).clamp(REST.0, REST.1);
         Some((stream::iter(items.into_iter().chain([end])), (server, feed, views, confirmed, rested)))

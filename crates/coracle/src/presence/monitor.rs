@@ -88,7 +88,8 @@ impl Presence {
     /// Stores the member list beside the log, so that a waiting start can name the missing members.
     fn remember(&mut self, view: &View) {
         let Some((directory, member_file)) = &mut self.member_file else { return };
-        let (members, mut forwarded) = (MemberRecord::all(view), member_file.forwarded.clone());
+        let members = MemberRecord::all(view);
+        let mut forwarded = member_file.forwarded.clone();
         let working = self.network.iter().flat_map(|network| network.working_addresses());
         forwarded.extend(working.map(|(member, address)| (member.0, address)));
         forwarded.retain(|id, address| {
@@ -97,7 +98,8 @@ impl Presence {
         if members.is_empty() || (member_file.members == members && member_file.forwarded == forwarded) {
             return;
         }
-        (member_file.members, member_file.forwarded) = (members, forwarded);
+        member_file.members = members;
+        member_file.forwarded = forwarded;
         if let Err(error) = member_file.write(directory) {
             tracing::warn!(%error, "cannot save the list of members beside the log");
         }

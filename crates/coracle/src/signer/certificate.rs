@@ -40,7 +40,8 @@ pub(super) fn issue(
     let issuer = CertificateDer::from_pem_slice(authority.certificate.as_bytes()).map_err(|e| Error::tls(&e))?;
     let (_, issuer) = x509_parser::parse_x509_certificate(&issuer).map_err(|e| Error::tls(&e))?;
     let serial = serial_at(revision)?;
-    let (now, asked) = (OffsetDateTime::now_utc(), &request.certification_request_info);
+    let now = OffsetDateTime::now_utc();
+    let asked = &request.certification_request_info;
     let body = sequence(|w| {
         w.next().write_tagged(Tag::context(0), |version| version.write_u8(2));
         w.next().write_bigint_bytes(&serial, true);

@@ -21,7 +21,8 @@ fn prefix(options: &ClusterBuilder) -> u8 {
 
 /// Refuses more fake nodes than a /8 has ranges.
 pub(super) fn check(options: &ClusterBuilder) -> Result<(), String> {
-    let (asked, most) = (options.fake_nodes, 1_usize << (prefix(options) - 8));
+    let asked = options.fake_nodes;
+    let most = 1_usize << (prefix(options) - 8);
     if asked > most {
         return Err(format!("{asked} fake nodes do not fit: the addresses of their pods suffice for {most} nodes"));
     }

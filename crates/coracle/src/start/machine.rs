@@ -39,7 +39,8 @@ fn parse_resolver(text: &str) -> coracle_runtime::Resolver {
     let mut resolver = coracle_runtime::Resolver::default();
     for line in text.lines() {
         let mut words = line.split_whitespace();
-        let (name, rest) = (words.next(), words.map(str::to_owned));
+        let name = words.next();
+        let rest = words.map(str::to_owned);
         match name {
             Some("nameserver") => resolver.nameservers.extend(rest.take(1)),
             // systemd-resolved writes a single dot where there is no domain.
@@ -63,6 +64,8 @@ pub(super) fn describe_machine(config: &mut NodeConfig, data_dir: Option<&Path>)
     config.operating_system =
         if std::env::consts::OS == "macos" { "darwin".into() } else { std::env::consts::OS.into() };
     let names = machine::names();
-    (config.kernel_version, config.machine_id, config.boot_id) = (names.kernel, names.machine_id, names.boot_id);
+    config.kernel_version = names.kernel;
+    config.machine_id = names.machine_id;
+    config.boot_id = names.boot_id;
     config.resolver = machine_resolver();
 }

@@ -20,7 +20,8 @@ pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), 
     let sender = start_loop(process, member);
     if process.settings.has_node() {
         let joining = join(process, member, &sender).await?;
-        let (node, news) = (process.name_of(member.id), sender.clone());
+        let node = process.name_of(member.id);
+        let news = sender.clone();
         let directory = process.directory_of(member.id).map(|directory| directory.path().to_owned());
         let own = node.clone();
         let wake = move |name| drop(news.send(News::agent(own.as_str(), Input::ImageChanged(name))));
@@ -68,7 +69,8 @@ pub(crate) fn start_removals(process: &Process, member: &mut Member) {
 /// Starts a loop without nodes, and returns its queue.
 pub(crate) fn start_loop(process: &Process, member: &mut Member) -> mpsc::UnboundedSender<News> {
     let records = (Arc::clone(&process.logs), Arc::clone(&process.images), Arc::clone(&member.server.metrics));
-    let (api, address) = (Arc::clone(&member.api), member.node_address.subscribe());
+    let api = Arc::clone(&member.api);
+    let address = member.node_address.subscribe();
     let (nodes, sender) = NodeLoop::new(member.id, api, records, address, process.settings.scripts.clone());
     member.spawn_nodes(nodes);
     member.nodes = Some(sender.clone());

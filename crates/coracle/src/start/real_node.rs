@@ -42,8 +42,10 @@ pub(super) async fn join(
     member: &mut Member,
     news: &mpsc::UnboundedSender<News>,
 ) -> Result<Joining, Error> {
-    let (options, api) = (&process.settings, &Arc::clone(&member.api));
-    let (directory, address) = (process.directory_of(member.id), process.node_address(member.id));
+    let options = &process.settings;
+    let api = &Arc::clone(&member.api);
+    let directory = process.directory_of(member.id);
+    let address = process.node_address(member.id);
     let mut config = NodeConfig::new(process.name_of(member.id));
     config.service_account_tokens = true;
     #[cfg(target_os = "linux")]
@@ -95,7 +97,8 @@ pub(super) async fn join(
     config.labels.insert(api.node_role().into(), String::new());
     register(api, &mut config, range).await?;
     if let Some(request) = services::withdrawal(&api.replica.local_view(), &config) {
-        let (own, mut views) = (Arc::clone(api), api.replica.views.clone());
+        let own = Arc::clone(api);
+        let mut views = api.replica.views.clone();
         let withdrawal = async move {
             let is_current = views.wait_for(crate::replica::has_state).await.is_ok();
             if is_current && let Some(status) = own.respond(request).await.failure() {
@@ -116,7 +119,8 @@ pub(super) async fn join(
     let folder = directory.as_ref().map(DataDirectory::path);
     protect(process, folder, &mut config)?;
     if options.clock == ClusterClock::System {
-        let (images, shutdown) = (Arc::clone(&process.images), api.replica.shutdown.clone());
+        let images = Arc::clone(&process.images);
+        let shutdown = api.replica.shutdown.clone();
         let meter = Meter {
             images,
             shutdown,
@@ -226,9 +230,12 @@ impl Making<'_> {
 
     /// Starts the runtime for WebAssembly.
     pub(super) fn wasm(&self, config: &mut NodeConfig, host: Arc<dyn RuntimeHost>) -> Result<Arc<WasmRuntime>, Error> {
-        let (options, pods) = (&self.process.settings, config.capacity.pods);
-        let (builtin, registries) = (options.images.clone(), options.registries.0.clone());
-        let (placement, memory) = (self.placement.clone(), Arc::clone(&self.memory));
+        let options = &self.process.settings;
+        let pods = config.capacity.pods;
+        let builtin = options.images.clone();
+        let registries = options.registries.0.clone();
+        let placement = self.placement.clone();
+        let memory = Arc::clone(&self.memory);
         let granted = |one: &Interface| {
             if options.are_interfaces_unrestricted { one.clone().unrestricted() } else { one.clone() }
         };

@@ -88,7 +88,8 @@ impl Meter {
 
     /// The supplies, and the time until the next measurement.
     fn measure(&self) -> (Supplies, Duration) {
-        let (mut supplies, mut interval) = (Supplies::new(), INTERVAL_MAX);
+        let mut supplies = Supplies::new();
+        let mut interval = INTERVAL_MAX;
         if let Some((Amount { capacity, available }, resident)) = machine::memory().zip(machine::resident()) {
             #[cfg(feature = "wasm")]
             let for_pods = {

@@ -194,7 +194,8 @@ impl TestClient {
         let requests = records.iter().filter_map(Record::exchange).filter(|exchange| !exchange.subject.is_event());
         let public = requests.map(|exchange| {
             let Subject { verb, resource, namespace, name, .. } = exchange.subject.clone();
-            let (code, has_changed) = (exchange.outcome.code, exchange.outcome.has_changed);
+            let code = exchange.outcome.code;
+            let has_changed = exchange.outcome.has_changed;
             ClientRequest { verb, resource, namespace, name, code, has_changed }
         });
         public.collect()
@@ -251,7 +252,8 @@ impl Link {
     async fn supervise(self, start: Start, current: Arc<Mutex<CancellationToken>>, stop: CancellationToken) {
         let mut back_off = RESTART_MIN;
         loop {
-            let (process, began) = (current.lock().unwrap_or_else(PoisonError::into_inner).clone(), Instant::now());
+            let process = current.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let began = Instant::now();
             let run = AssertUnwindSafe(async { start(self.client(Some(process.clone()))).await }).catch_unwind();
             let ended = process.run_until_cancelled(run).await;
             process.cancel();

@@ -179,7 +179,8 @@ impl Comparison {
     /// The objects of both states that either run has changed.
     fn groups(&self, states: [&State; 2]) -> [Groups; 2] {
         states.map(|state| {
-            let (placeholders, mut groups) = (Placeholders::of(state.objects()), Groups::new());
+            let placeholders = Placeholders::of(state.objects());
+            let mut groups = Groups::new();
             let keys = states[0].touched.union(&states[1].touched).filter(|key| !self.ignores(&state.view, key));
             for object in keys.filter_map(|key| state.view.object(key)).filter(|object| !is_derived(object)) {
                 let [namespace, name] =

@@ -78,14 +78,17 @@ impl Placeholders {
 
     /// A text with a placeholder for each uid, time, generated name and address.
     pub(super) fn replace(&self, text: &str) -> String {
-        let (mut replaced, mut rest, mut is_in_word) = (String::with_capacity(text.len()), text, false);
+        let mut replaced = String::with_capacity(text.len());
+        let mut rest = text;
+        let mut is_in_word = false;
         while let Some(first) = rest.chars().next() {
             if let Some((length, placeholder)) = (!is_in_word).then(|| self.at_start(rest)).flatten() {
                 replaced.push_str(placeholder);
                 rest = &rest[length..];
             } else {
                 replaced.push(first);
-                (rest, is_in_word) = (&rest[first.len_utf8()..], first.is_ascii_alphanumeric());
+                rest = &rest[first.len_utf8()..];
+                is_in_word = first.is_ascii_alphanumeric();
             }
         }
         replaced

@@ -70,7 +70,8 @@ pub(super) fn singles(journal: &[Record], other: &[Record], last_step: usize) ->
 
 /// Random pairs of different faults. There are none of fewer than two faults.
 pub(super) fn pairs(singles: &[Fault], count: usize, seed: u64) -> impl Iterator<Item = Vec<Fault>> {
-    let (mut rng, length) = (Rng::seeded(seed), singles.len() as u64);
+    let mut rng = Rng::seeded(seed);
+    let length = singles.len() as u64;
     (0..if length < 2 { 0 } else { count }).map(move |_| {
         let first = rng.below(length);
         let second = (first + 1 + rng.below(length - 1)) % length;

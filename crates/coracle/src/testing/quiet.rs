@@ -38,7 +38,8 @@ impl Burst {
         if self.last.is_some_and(|last| record.at - last >= PAUSE_MIN) {
             *self = Self::default();
         }
-        (self.last, self.total) = (Some(record.at), self.total + 1);
+        self.last = Some(record.at);
+        self.total = self.total + 1;
         let count = self.counts.entry(request.subject.clone()).or_default();
         *count += 1;
         match (*count, self.total) {
@@ -58,16 +59,24 @@ pub(super) async fn wait(
     period: Duration,
     comparison: &Comparison,
 ) -> Result<(), String> {
-    let (began, timeout) = (Instant::now(), period.saturating_mul(3).saturating_add(QUIET_WAIT));
-    let (mut changes, mut place, mut burst) = (Changes::after(&connector.view()), injector.end(), Burst::default());
-    let (mut active, mut latest, mut ending) = (began, Vec::new(), None);
+    let began = Instant::now();
+    let timeout = period.saturating_mul(3).saturating_add(QUIET_WAIT);
+    let mut changes = Changes::after(&connector.view());
+    let mut place = injector.end();
+    let mut burst = Burst::default();
+    let mut active = began;
+    let mut latest = Vec::new();
+    let mut ending = None;
     loop {
         tokio::time::sleep(period.saturating_sub(active.elapsed()).min(LOOK_EVERY).max(Duration::from_millis(1))).await;
         let (view, records);
-        (view, (records, place)) = (connector.view(), injector.journal(place));
+        view = connector.view();
+        (records, place) = injector.journal(place);
         let new = changes.next(&view);
         if new.iter().any(|change| comparison.is_activity(&view, change)) {
-            (active, latest, ending) = (Instant::now(), new, None);
+            active = Instant::now();
+            latest = new;
+            ending = None;
         }
         active = active.max(injector.disturbed().unwrap_or(began));
         for record in &records {

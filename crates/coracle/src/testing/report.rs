@@ -68,7 +68,8 @@ fn step_words(steps: &[Step], step: usize) -> String {
 
 /// The fault at a request or an event, as a clause.
 fn fault_words(exchange: &Exchange) -> Option<String> {
-    let (fault, subject) = (exchange.fault.as_ref()?, &exchange.subject);
+    let fault = exchange.fault.as_ref()?;
+    let subject = &exchange.subject;
     let watch = format!("its watch of {}", without_group(&subject.resource));
     let until = match fault.steps {
         Some(0) => "the end of the step".into(),
@@ -181,7 +182,9 @@ fn timeline(steps: &[Step], run: &Run) -> String {
         /// Whether it stays in a shortened timeline.
         is_kept: bool,
     }
-    let (mut lines, mut step_line, mut first) = (Vec::<Line>::new(), 0, None);
+    let mut lines = Vec::<Line>::new();
+    let mut step_line = 0;
+    let mut first = None;
     for record in &run.journal {
         let is_fault = record.exchange().is_some_and(|exchange| exchange.fault.is_some());
         let (words, is_kept) = match &record.what {

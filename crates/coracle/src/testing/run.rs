@@ -98,15 +98,17 @@ impl Scenario {
             let cluster = self.cluster.clone().clock(ClusterClock::Virtual).seed(seed).start().await?;
             let controller = cluster.test_client("controller").running(self.controller.clone());
             controller.injector().inject(plan.to_vec()).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
-            let (began, state) = (Instant::now(), State::new(cluster.connector().view()).into());
-            let (running, mut states) =
-                (Running { scenario: self, cluster: &cluster, controller: &controller, state }, Vec::new());
+            let began = Instant::now();
+            let state = State::new(cluster.connector().view()).into();
+            let running = Running { scenario: self, cluster: &cluster, controller: &controller, state };
+            let mut states = Vec::new();
             let verdict = tokio::select! {
                 biased;
                 broken = running.follow() => broken.into(),
                 ended = running.steps(expected, &mut states) => ended.err().unwrap_or(Verdict::Passed),
             };
-            let (journal, rules) = (controller.injector().journal(0).0, controller.injector().rules());
+            let journal = controller.injector().journal(0).0;
+            let rules = controller.injector().rules();
             drop(controller);
             cluster.shutdown().await;
             let happened = rules.into_iter().filter(|rule| rule.happened > 0).map(|rule| rule.fault).collect();
@@ -167,7 +169,8 @@ impl Running<'_> {
     }
 
     async fn steps(&self, expected: Option<&[State]>, states: &mut Vec<State>) -> Result<(), Verdict> {
-        let (Scenario { steps, quiet_period, .. }, injector) = (self.scenario, self.controller.injector());
+        let Scenario { steps, quiet_period, .. } = self.scenario;
+        let injector = self.controller.injector();
         let mut checked = injector.disturbed();
         for (index, step) in steps.iter().enumerate() {
             injector.record(Recorded::Step(index));
@@ -177,7 +180,8 @@ impl Running<'_> {
                 Ok(Err(error)) => return Err(format!("the step fails: {error}").into()),
                 Err(panic) => return Err(format!("the step panics: {}", panic_text(&*panic)).into()),
             }
-            let (is_last, expected) = (index + 1 == steps.len(), expected.map(|states| &states[index]));
+            let is_last = index + 1 == steps.len();
+            let expected = expected.map(|states| &states[index]);
             if expected.is_some() {
                 let short = SHORT_QUIET.min(*quiet_period);
                 let mut state = self.quiet(short).await?;
@@ -215,7 +219,8 @@ impl Running<'_> {
     /// The objects that should be gone at the end of a run, judged without a second run.
     fn remains(&self, state: &State) -> Vec<Problem> {
         let journal = self.controller.injector().journal(0).0;
-        let (mut watched, mut created) = (BTreeSet::new(), BTreeSet::new());
+        let mut watched = BTreeSet::new();
+        let mut created = BTreeSet::new();
         for (step, exchange) in exchanges(&journal) {
             let subject = &exchange.subject;
             if subject.verb == "watch" {
@@ -242,7 +247,8 @@ impl Running<'_> {
         };
         let mut problems = Vec::new();
         for object in state.objects().filter(|object| !self.scenario.comparison.ignores(&state.view, object.key())) {
-            let (key, finalizers) = (object.key(), &object.metadata().finalizers);
+            let key = object.key();
+            let finalizers = &object.metadata().finalizers;
             let words = if object.is_terminating() && !finalizers.is_empty() {
                 format!("is never deleted, because it keeps the finalizers {finalizers:?}")
             } else if !has_input && is_created(key) && !may_stay(object) {

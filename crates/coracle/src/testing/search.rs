@@ -323,7 +323,9 @@ impl Search {
         plans: impl Iterator<Item = Vec<Fault>> + Send,
         earlier: (&Run, Option<&Run>),
     ) -> Result<[usize; 2], SearchFailure> {
-        let (plans, runs, void) = (Mutex::new(Some(plans.enumerate())), AtomicUsize::new(0), AtomicUsize::new(0));
+        let plans = Mutex::new(Some(plans.enumerate()));
+        let runs = AtomicUsize::new(0);
+        let void = AtomicUsize::new(0);
         let plans = || plans.lock().expect("nothing panics while it holds the lock");
         let work = || loop {
             let (index, plan) = plans().as_mut()?.next()?;

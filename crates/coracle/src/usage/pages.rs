@@ -33,8 +33,8 @@ impl Book {
         }
         // One pod at a time is decoded, because a node may have ten thousand.
         let objects = pods.iter().filter_map(|(uid, usage)| Some((view.by_uid(&Uid::from(*uid))?.value(None), usage)));
-        let (at, whole) =
-            (reading.at.wall, reading.machine.clone().unwrap_or_else(|| sum(reading.containers.values())));
+        let at = reading.at.wall;
+        let whole = reading.machine.clone().unwrap_or_else(|| sum(reading.containers.values()));
         let mut series = Series { at, families: BTreeMap::new() };
         match path.trim_end_matches('/') {
             "/metrics" => {

@@ -64,13 +64,15 @@ pub(crate) fn pack(folder: &Path, out: &mut dyn Write) -> io::Result<Summary> {
 }
 
 fn pack_with(folder: &Path, out: &mut dyn Write, checksum: Checksum) -> io::Result<Summary> {
-    let (mut tar, mut summary) = (tar::Builder::new(out), Summary::default());
+    let mut tar = tar::Builder::new(out);
+    let mut summary = Summary::default();
     if let Err(error) = add_files(folder, &mut tar, checksum, &mut summary) {
         let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
         let advice = if is_refused { "; only root reads the files of a container's other users" } else { "" };
         summary.error = Some(format!("{error}{advice}"));
     }
-    let (text, mut header) = (serde_json::to_vec(&summary)?, Header::new_gnu());
+    let text = serde_json::to_vec(&summary)?;
+    let mut header = Header::new_gnu();
     header.set_size(text.len() as u64);
     header.set_mode(0o600);
     header.set_uid(0);
@@ -89,7 +91,8 @@ fn add_files(
     let mut bytes = 0_u64;
     let mut first_names = BTreeMap::<_, PathBuf>::new();
     let before = walk(&top, |path, found| {
-        let (Facts { mode, owner, inode }, name) = (facts(found), Path::new(FILES).join(path));
+        let Facts { mode, owner, inode } = facts(found);
+        let name = Path::new(FILES).join(path);
         let mut header = Header::new_gnu();
         header.set_size(0);
         header.set_mode(mode);
@@ -139,7 +142,9 @@ fn add_files(
 
 /// Visits a folder and all below it, in the order of their names. Returns a digest of their names, sizes and times.
 fn walk(top: &Dir, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) -> io::Result<Vec<u8>> {
-    let (mut waiting, mut count, mut stamps) = (vec![PathBuf::from(".")], 0, Context::new(&SHA256));
+    let mut waiting = vec![PathBuf::from(".")];
+    let mut count = 0;
+    let mut stamps = Context::new(&SHA256);
     while let Some(path) = waiting.pop() {
         let mut step = || -> io::Result<()> {
             let found = top.symlink_metadata(&path)?;

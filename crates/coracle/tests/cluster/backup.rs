@@ -124,7 +124,8 @@ async fn three_of_which_the_last_misses_something(data: &Path, node_of_notes: &s
 #[tokio::test]
 async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     let folder = tempfile::tempdir().unwrap();
-    let (data, file) = (folder.path().join("data"), folder.path().join("a.backup"));
+    let data = folder.path().join("data");
+    let file = folder.path().join("a.backup");
     let cluster = machine("old").data_dir(&data).start().await.unwrap();
     start_notes(&cluster, "old").await;
     create(&cluster, "before").await;
@@ -133,10 +134,12 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     assert_eq!(again.to_string(), format!("{} already exists", file.display()));
     create(&cluster, "after").await;
     let (_, seen) = maps(&cluster).await;
-    let (token, authority) = (cluster.token(), cluster.ca_certificate());
+    let token = cluster.token();
+    let authority = cluster.ca_certificate();
     cluster.shutdown().await;
 
-    let (new, keys) = (folder.path().join("new"), folder.path().join("keys"));
+    let new = folder.path().join("new");
+    let keys = folder.path().join("keys");
     let summary = restore_backup(&file, &BackupKey::File(data.join("data.key")), &new, Some(&keys)).unwrap();
     assert_eq!(
         (summary.objects["configmaps"], summary.incarnation.as_str()),

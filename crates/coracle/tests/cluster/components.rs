@@ -63,7 +63,8 @@ type Trappable<T> = coracle::wasmtime::Result<T>;
 impl host::Host for Caller<'_, Counter> {
     async fn whoami(&mut self) -> Trappable<String> {
         let caller = self.container;
-        let (account, app) = (caller.service_account(), &caller.labels()["app"]);
+        let account = caller.service_account();
+        let app = &caller.labels()["app"];
         Ok(format!(
             "{}/{}/{} as {account} of {app} on {}",
             caller.namespace(),

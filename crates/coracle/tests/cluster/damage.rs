@@ -150,7 +150,8 @@ async fn unreadable_logs_of_containers_do_not_stop_a_start() {
 
 #[tokio::test]
 async fn what_belongs_to_another_cluster_or_member_is_refused() {
-    let (one, other) = (used(3).await, used(3).await);
+    let one = used(3).await;
+    let other = used(3).await;
     let log = |folder: &Path, member: u64| folder.join(format!("member-{member}/raft.log"));
     let kept = one.path().join("kept");
     fs::rename(log(one.path(), 1), &kept).unwrap();
@@ -180,7 +181,8 @@ fn write_unreadable(folder: &Path) {
     let directory = DataDirectory::open(folder, None).unwrap();
     let opened = coracle_disk::open(&directory, None).unwrap();
     let entries = opened.found.unwrap().raft.entries;
-    let (last, written) = (entries.last().unwrap(), entries.iter().rfind(|entry| !entry.data.is_empty()).unwrap());
+    let last = entries.last().unwrap();
+    let written = entries.iter().rfind(|entry| !entry.data.is_empty()).unwrap();
     let fields = format!("{}1{}", r#"{"f:x":"#.repeat(2_000), "}".repeat(2_000));
     let body = format!(
         r#"{{"metadata":{{"managedFields":[{{"fieldsV1":{fields}}}],"name":"deep","namespace":"default","uid":"u"}},"data":{{"a":"b"}}}}"#
@@ -213,7 +215,8 @@ async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
 
 #[tokio::test]
 async fn a_node_with_a_damaged_checkpoint_learns_its_pods_from_the_api_server() {
-    let (folder, (started, mut starts)) = (tempfile::tempdir().unwrap(), tokio::sync::mpsc::unbounded_channel());
+    let folder = tempfile::tempdir().unwrap();
+    let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
     let builder = Cluster::builder().name("own").data_dir(folder.path()).function("idle", move |_| {
         started.send(()).unwrap();
         std::future::pending::<()>()
@@ -239,7 +242,8 @@ async fn a_malformed_token_does_not_tell_a_member_to_delete_its_data() {
 
 #[tokio::test]
 async fn a_directory_of_another_cluster_cannot_join_and_keeps_its_objects() {
-    let (own, other) = (used(1).await, tempfile::tempdir().unwrap());
+    let own = used(1).await;
+    let other = tempfile::tempdir().unwrap();
     let machine = |folder: &Path| without_nodes().data_dir(folder).listen(([127, 0, 0, 1], 0).into());
     let other = machine(other.path()).start().await.unwrap();
     let token = other.join_token(std::time::Duration::from_mins(10)).await.unwrap();

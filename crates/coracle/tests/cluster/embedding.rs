@@ -29,7 +29,8 @@ async fn a_restart_keeps_every_object_as_it_was() {
     }
     cluster.apply(&config_map("map-7", "second")).await.unwrap();
     let before = read(&cluster, "/api/v1/namespaces/default/configmaps").await;
-    let (token, authority) = (cluster.token(), cluster.ca_certificate());
+    let token = cluster.token();
+    let authority = cluster.ca_certificate();
     cluster.shutdown().await;
 
     let cluster = without_nodes().data_dir(directory.path()).start().await.unwrap();
@@ -202,8 +203,10 @@ async fn a_dropped_cluster_stops() {
 #[cfg(all(unix, feature = "wasm"))]
 #[tokio::test]
 async fn no_pod_mounts_the_cache_of_machine_code_be_it_the_default_or_a_named_one() {
-    let (program, temporary) = (std::env::current_exe().unwrap(), tempfile::tempdir().unwrap());
-    let (usual, named) = (program.ancestors().nth(2).unwrap().join("coracle-code"), temporary.path().join("code"));
+    let program = std::env::current_exe().unwrap();
+    let temporary = tempfile::tempdir().unwrap();
+    let usual = program.ancestors().nth(2).unwrap().join("coracle-code");
+    let named = temporary.path().join("code");
     for (builder, folder) in [(Cluster::builder(), usual), (Cluster::builder().code_cache(Some(named.clone())), named)]
     {
         let cluster = builder.image("idle", &br#"(module (func (export "_start")))"#[..]).start().await.unwrap();

@@ -109,7 +109,8 @@ async fn a_conflict_is_a_real_change_and_needs_a_resource_version() {
     let cluster = builder().start().await.unwrap();
     let jane = cluster.test_client("jane");
     set(&cluster, 1).await;
-    let (api, mut seen) = (maps(jane.client()), watch(&jane, Config::default()));
+    let api = maps(jane.client());
+    let mut seen = watch(&jane, Config::default());
     jane.inject(Fault::conflict()).unwrap();
     let read = api.patch("a", &PatchParams::default(), &Patch::Merge(json!({"data": {"v": "1"}}))).await.unwrap();
     sleep(SECOND).await;
@@ -125,8 +126,10 @@ async fn a_conflict_is_a_real_change_and_needs_a_resource_version() {
 async fn a_lagging_watch_delivers_everything_late_and_a_relist_only_the_result() {
     for (fault, expected) in [(Fault::lag(MINUTE), "2 3"), (Fault::relist(MINUTE), "error listed:3")] {
         let cluster = builder().start().await.unwrap();
-        let (jane, joe) = (cluster.test_client("jane"), cluster.test_client("joe"));
-        let (mut seen, mut other) = (watch(&jane, Config::default()), watch(&joe, Config::default()));
+        let jane = cluster.test_client("jane");
+        let joe = cluster.test_client("joe");
+        let mut seen = watch(&jane, Config::default());
+        let mut other = watch(&joe, Config::default());
         jane.inject(fault.resource("configmaps").verb("modified")).unwrap();
         sleep(SECOND).await;
         for value in 1..=3 {

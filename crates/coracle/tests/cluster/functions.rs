@@ -40,7 +40,8 @@ async fn next(contexts: &mut mpsc::UnboundedReceiver<Context>) -> Context {
 
 /// Applies a pod whose first container `main` has this image and these further fields.
 async fn run(cluster: &Cluster, name: &str, image: &str, mut container: Value, mut spec: Value) {
-    (container["name"], container["image"]) = (json!("main"), json!(image));
+    container["name"] = json!("main");
+    container["image"] = json!(image);
     let others = spec["containers"].as_array().cloned().unwrap_or_default();
     spec["containers"] = [container].into_iter().chain(others).collect();
     let pod =
@@ -103,7 +104,8 @@ async fn a_result_is_an_exit_code_and_a_panic_is_a_crash() {
 
 #[tokio::test(start_paused = true)]
 async fn a_crashing_function_backs_off_on_the_virtual_clock() {
-    let (origin, (sender, mut starts)) = (tokio::time::Instant::now(), mpsc::unbounded_channel());
+    let origin = tokio::time::Instant::now();
+    let (sender, mut starts) = mpsc::unbounded_channel();
     let crash = move |_| {
         sender.send(origin.elapsed().as_secs()).unwrap();
         async { 1 }
@@ -217,7 +219,8 @@ async fn the_end_of_a_container_or_of_its_member_ends_its_tasks_ports_and_connec
     let cluster = builder.start().await.unwrap();
     for name in ["deleted", "killed"] {
         run(&cluster, name, "lent", json!({}), json!({})).await;
-        let (context, held) = (next(&mut contexts).await, Arc::new(()));
+        let context = next(&mut contexts).await;
+        let held = Arc::new(());
         let mut listener = context.listen(80).unwrap();
         assert_eq!(context.listen(80).unwrap_err().kind(), ErrorKind::AddrInUse);
         let _client = cluster.connect(&format!("{name}.default.pod"), 80).await.unwrap();
@@ -291,7 +294,8 @@ async fn probes_and_the_functions_own_report_decide_readiness_and_restarts() {
     let container = json!({"readinessProbe": {"httpGet": {"path": "/ready", "port": 80}, "periodSeconds": 1},
         "livenessProbe": {"exec": {"command": ["check", "-v"]}, "periodSeconds": 1, "initialDelaySeconds": 1}});
     run(&cluster, "p", "lent", container, json!({})).await;
-    let (context, health) = (next(&mut contexts).await, Arc::new(AtomicUsize::new(1)));
+    let context = next(&mut contexts).await;
+    let health = Arc::new(AtomicUsize::new(1));
     let asked = Arc::clone(&health);
     context.on_exec(move |command| {
         let is_well = command == ["check", "-v"] && asked.load(Ordering::Relaxed) > 0;

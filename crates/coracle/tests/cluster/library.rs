@@ -115,7 +115,8 @@ async fn a_list_comes_in_pages_of_one_revision() {
     }
     let first = maps.list(&ListParams::default().labels("app=test").limit(3)).await.unwrap();
     maps.delete("map-6", &DeleteParams::default()).await.unwrap();
-    let (mut names, mut next) = (Vec::new(), first.metadata.continue_.clone());
+    let mut names = Vec::new();
+    let mut next = first.metadata.continue_.clone();
     names.extend(first.iter().map(ResourceExt::name_any));
     while let Some(token) = next.filter(|token| !token.is_empty()) {
         let page = maps.list(&ListParams::default().labels("app=test").limit(3).continue_token(&token)).await.unwrap();

@@ -153,7 +153,8 @@ async fn one_post_applies_a_file_in_order_and_another_deletes_it() {
 #[tokio::test(start_paused = true)]
 async fn every_mistake_has_its_place_and_nothing_is_written_not_even_the_namespace() {
     let cluster = cluster().await;
-    let (unknown, invalid) = (deployment("web").replace("image:", "imagee:"), deployment("web").replace('2', "-2"));
+    let unknown = deployment("web").replace("image:", "imagee:");
+    let invalid = deployment("web").replace('2', "-2");
     let gadget = "{apiVersion: v1, kind: Gadget, metadata: {name: a}}";
     let (code, text) =
         post(&cluster, "apply?namespace=shop", &file(&[SHOP, &unknown, &invalid, gadget, &map("a", "1")])).await;
@@ -283,7 +284,8 @@ async fn a_null_for_a_field_that_the_server_fills_in_does_not_fail_the_second_ap
 
 #[tokio::test(start_paused = true)]
 async fn a_wait_ends_with_readiness_with_a_failure_or_with_the_sentence_of_why() {
-    let (cluster, waits) = (cluster().await, "apply?wait=2m");
+    let cluster = cluster().await;
+    let waits = "apply?wait=2m";
     assert_eq!(post(&cluster, waits, &file(&[&deployment("web"), &job("succeeds"), &map("a", "1")])).await.0, 200);
     let status = async |path| read(&cluster, path).await.unwrap()["status"].take();
     assert_eq!(status("/apis/apps/v1/namespaces/default/deployments/web").await["availableReplicas"], 2);

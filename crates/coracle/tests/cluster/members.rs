@@ -190,7 +190,8 @@ async fn an_idle_hour_has_no_heartbeats_and_failures_after_it_are_noticed_as_soo
     at_last("another leads", Duration::from_millis(300), async || cluster.leader().filter(|id| *id != first)).await;
     create_at_last(&cluster, follower(&cluster), "without-one").await;
     idle_hour().await;
-    let (second, last) = (cluster.leader().unwrap(), follower(&cluster));
+    let second = cluster.leader().unwrap();
+    let last = follower(&cluster);
     cluster.member(last).kill();
     let has_stepped_down = async || (!cluster.member(second).is_leader()).then_some(());
     at_last("the leader misses its majority", Duration::from_millis(1_300), has_stepped_down).await;

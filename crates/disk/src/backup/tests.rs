@@ -92,7 +92,8 @@ fn pieces_cannot_be_left_out_exchanged_or_taken_from_another_backup() {
     let key = BackupKey::File(folder.path().join("data.key"));
     let large = BackupSource { identity: vec![("a".into(), "x".repeat(3 * PIECE_BYTES))], ..source };
     let pieces = || -> Vec<Bytes> { large.save(STATE, (1, 1), "uid".into(), Timestamp::EPOCH, None).unwrap().finish() };
-    let (good, other) = (pieces(), pieces());
+    let good = pieces();
+    let other = pieces();
     assert_eq!(good.len(), 6, "a head, four pieces and the end");
     let reads = |pieces: &[&Bytes]| opened(&pieces.iter().flat_map(|piece| piece.to_vec()).collect::<Vec<_>>(), &key);
     let [head, a, b, c, d, end] = &good[..] else { unreachable!() };

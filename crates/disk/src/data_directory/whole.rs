@@ -43,7 +43,8 @@ impl DataDirectory {
             |from: &Path, to: &Path| files.rename(from, to).map_err(|source| Error::file("move", from, source));
         let synced = |path: &Path| files.sync_folder(path).map_err(|source| Error::file("write", path, source));
         let others: Vec<String> = self.member_folders()?.into_iter().filter(|folder| folder != survivor).collect();
-        let (aside, rest) = (self.path.join(aside), self.path.join(format!("{UNFINISHED}-{survivor}")));
+        let aside = self.path.join(aside);
+        let rest = self.path.join(format!("{UNFINISHED}-{survivor}"));
         if !others.is_empty() {
             make_folders(files, &aside).map_err(|source| Error::file("create", &aside, source))?;
         }

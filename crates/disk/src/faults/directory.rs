@@ -23,7 +23,8 @@ fn a_file_that_finds_no_room_leaves_nothing_in_the_way_of_others() {
 #[test]
 fn a_replaced_file_is_the_old_one_or_the_new_one_and_the_new_one_once_the_call_has_returned() {
     let path = Path::new("/home/.kube/config");
-    let (old, new) = (vec![1; 3_000], vec![2; 2_000]);
+    let old = vec![1; 3_000];
+    let new = vec![2; 2_000];
     for (seed, operation) in seeds(20).flat_map(|seed| (1..=8).map(move |operation| (seed, operation))) {
         for before in [None, Some(&old)] {
             let disk = Forgetful::new(seed << 16 | operation);

@@ -137,7 +137,8 @@ impl State {
     fn begin(&mut self) {
         self.process += 1;
         self.locks.clear();
-        (self.fault, self.condition) = (None, None);
+        self.fault = None;
+        self.condition = None;
         let named = self.names.nodes();
         for (_, file) in self.nodes.iter_mut().enumerate().filter(|(node, _)| !named.contains(node)) {
             *file = file.take().map(|_| Bytes::default());
@@ -363,7 +364,8 @@ impl File for Open {
     fn allocate(&mut self, offset: u64, length: u64) -> io::Result<()> {
         self.with(|state, node| {
             state.enter_whole()?;
-            let (now, wanted) = (file(state, node).now.len(), (offset + length) as usize);
+            let now = file(state, node).now.len();
+            let wanted = (offset + length) as usize;
             if wanted <= now {
                 return Ok(());
             }

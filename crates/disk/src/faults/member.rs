@@ -101,7 +101,9 @@ impl Member {
         }
         let named = raft.snapshot.mark.index;
         assert_eq!(state.as_deref(), (named > 0).then(|| self.states[&named].as_slice()), "the state at {named}");
-        (self.durable, self.asked, self.saved) = (raft.clone(), raft.clone(), None);
+        self.durable = raft.clone();
+        self.asked = raft.clone();
+        self.saved = None;
         let now = Now { mono: Instant::ZERO, wall: Timestamp::EPOCH };
         // It panics on a log that it cannot begin with.
         let _ = coracle_raft::Member::new(now, Config::single(ID), Some(raft), self.rng.fork());
@@ -163,7 +165,8 @@ impl Member {
     }
 
     fn save(&mut self, directory: &DataDirectory) {
-        let (named, commit) = (self.asked.snapshot.mark.index, self.asked.hard_state.commit);
+        let named = self.asked.snapshot.mark.index;
+        let commit = self.asked.hard_state.commit;
         let can_be = self.asked.entries.iter().filter(|entry| entry.index > named && entry.index <= commit);
         let Some((index, term)) = can_be.map(|entry| (entry.index, entry.term)).last() else { return };
         let state = self.state(index);

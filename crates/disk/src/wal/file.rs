@@ -216,7 +216,9 @@ impl LogFile {
             }
             last = Some((offset, sealed));
         }
-        (self.end, self.length, self.torn) = (scan.at, scan.length, scan.written - scan.at);
+        self.end = scan.at;
+        self.length = scan.length;
+        self.torn = scan.written - scan.at;
         self.unsynced = last.map(|(offset, sealed)| frame(&sealed).map(|frame| (offset, frame))).transpose()?;
         let head = Head {
             member: head.member,
@@ -254,7 +256,9 @@ impl LogFile {
             Err(error) if !is_full(&error) => return Err(error),
             _ => self.length = file.length()?,
         }
-        (self.ahead, self.torn, self.out) = (self.end, 0, Some(file));
+        self.ahead = self.end;
+        self.torn = 0;
+        self.out = Some(file);
         // The file may have got its name just before that process was killed.
         self.files.sync_folder(folder_of(&self.path))?;
         self.unsynced = None;
@@ -460,8 +464,12 @@ impl LogFile {
     fn go_on(&mut self, new: New) -> io::Result<()> {
         self.files.sync_folder(folder_of(&self.path))?;
         self.next = self.positions.back().map_or(new.number, |position| position.number) + 1;
-        (self.end, self.ahead, self.out, self.unsynced) = (new.end, new.end + AHEAD, Some(new.file), None);
-        (self.length, self.torn) = (self.ahead + RESERVE, 0);
+        self.ahead = new.end + AHEAD;
+        self.end = new.end;
+        self.out = Some(new.file);
+        self.unsynced = None;
+        self.length = self.ahead + RESERVE;
+        self.torn = 0;
         Ok(())
     }
 

@@ -136,7 +136,8 @@ impl ControlPlane {
         transactions: Vec<(u64, Transaction)>,
         out: &mut Vec<Output>,
     ) {
-        let (mut numbers, mut lacks_space) = (Vec::new(), false);
+        let mut numbers = Vec::new();
+        let mut lacks_space = false;
         for (number, transaction) in transactions {
             // A duplicate gets no answer, because the first copy got one.
             if !self.accepted.is_new(term, from, boot, number) {
@@ -201,7 +202,8 @@ impl ControlPlane {
 
     /// The oldest waiting transactions, up to a count and a size, and at least one.
     fn take_pending(&mut self, most: usize) -> Vec<Pending> {
-        let (mut number, mut bytes) = (0, 0);
+        let mut number = 0;
+        let mut bytes = 0;
         self.pending.take_while(|pending| {
             number += 1;
             bytes += pending.transaction.size();

@@ -83,7 +83,9 @@ fn a_word_that_does_not_come_or_is_not_for_this_start_leaves_it_unknown() {
 
 #[test]
 fn a_leader_takes_each_number_of_a_start_once() {
-    let (mut accepted, two, three) = (Accepted::default(), MemberId(2), MemberId(3));
+    let mut accepted = Accepted::default();
+    let two = MemberId(2);
+    let three = MemberId(3);
     assert!(!accepted.is_new(4, two, 1, 0), "it does not lead in this term");
     accepted.begin(4);
     assert!(accepted.is_new(4, two, 1, 0) && accepted.is_new(4, two, 1, 1) && accepted.is_new(4, three, 1, 0));

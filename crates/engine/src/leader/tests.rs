@@ -36,7 +36,8 @@ fn leader_of_config_maps(names: impl IntoIterator<Item = String>, now: Now) -> (
     });
     let transaction = coracle_store::Transaction { writes: writes.collect(), ..Default::default() };
     store.apply(1, &coracle_store::Entry { transactions: vec![transaction], ..coracle_store::Entry::at(now.wall) });
-    let (view, options) = (store.view(), Arc::new(ServerOptions::default()));
+    let view = store.view();
+    let options = Arc::new(ServerOptions::default());
     let manager = Manager::new(vec![Box::new(Patcher)]);
     (Leader::new(manager, &view, (MemberId(1), options), Rng::seeded(1), 0, now), view)
 }

@@ -55,7 +55,8 @@ impl MemberController for Availability {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Step<Self> {
-        let ((probe, write), key) = (self.0.step(context.view, &key.name, context.now), key.clone());
+        let (probe, write) = self.0.step(context.view, &key.name, context.now);
+        let key = key.clone();
         let Some(probe) = probe else { return self.write(context, key, write) };
         Step::call(ask(&probe, &probe.path), |this: &mut Self, context, outcome| {
             if !outcome.as_ref().is_ok_and(Response::is_success) {

@@ -211,8 +211,10 @@ impl MemberController for ImageCopies {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Step<Self> {
-        let (before, now) = (self.seen.remove(key), context.now.mono);
-        let (mut wait, mut wake) = (None, false);
+        let before = self.seen.remove(key);
+        let now = context.now.mono;
+        let mut wait = None;
+        let mut wake = false;
         if let Some(object) = context.view.object(key) {
             let patience = ClusterImage::of(object).and_then(|entry| self.patience(context.view, &entry));
             let since = patience.map(|_| before.and_then(|(_, since)| since).unwrap_or(now));

@@ -148,7 +148,8 @@ impl<C: MemberController> MemberManager<C> {
 
     /// A test for the views that need a step, because a watched resource has changed since the last one.
     pub fn news(&self) -> impl Fn(&View) -> bool + Send + Sync {
-        let (watches, (seen, _)) = (&self.watches, self.seen.unwrap_or_default());
+        let watches = &self.watches;
+        let (seen, _) = self.seen.unwrap_or_default();
         move |view| view.changed_after(seen).any(|resource| watches.iter().any(|watch| watch.on.includes(resource)))
     }
 

@@ -69,7 +69,8 @@ impl MemberController for Signer {
         let Some(object) = context.view.object(key).filter(|_| context.leads) else {
             return Step::end(Requeue::OnChange);
         };
-        let (signer, key) = (object.attribute("spec.signerName"), key.clone());
+        let signer = object.attribute("spec.signerName");
+        let key = key.clone();
         let mut value = object.value(Some(&CERTIFICATE_SIGNING_REQUEST));
         let has = |name: &str| !condition(&value, name).is_null();
         let waits = has("Approved") && !has("Denied") && !has("Failed") && value["status"]["certificate"].is_null();
@@ -131,7 +132,8 @@ pub(super) fn check(signer: &str, request: &Requested, usages: &[&str]) -> Resul
     if !request.user.as_ref().is_some_and(|name| name.starts_with("system:node:")) {
         return Err("subject common name does not begin with system:node:".into());
     }
-    let (names, serves) = (&request.alternative_names, signer == KUBELET_SERVING);
+    let names = &request.alternative_names;
+    let serves = signer == KUBELET_SERVING;
     if serves && names.is_empty() {
         return Err("DNS or IP subjectAltName is required".into());
     }

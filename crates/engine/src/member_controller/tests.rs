@@ -81,7 +81,9 @@ struct Scripting(Requeue);
 
 /// The milliseconds at which the reconciles of ten seconds begin. Each takes `takes`, and `requeue` gets the number of those before.
 fn starts(wanted: impl IntoIterator<Item = usize>, takes: Duration, requeue: impl Fn(usize) -> Requeue) -> Vec<u128> {
-    let (mut driver, mut starts, mut ends) = (Driver::new(Scripted), Vec::new(), BTreeMap::new());
+    let mut driver = Driver::new(Scripted);
+    let mut starts = Vec::new();
+    let mut ends = BTreeMap::new();
     let mut wanted = wanted.into_iter().map(|number| ObjectKey::new(SECRETS, "default", &number.to_string()));
     while driver.now.mono < Instant::ZERO + Duration::from_secs(10) {
         let wakeup = driver.manager.next_wakeup().map(|at| at.max(driver.now.mono));
@@ -143,7 +145,8 @@ fn the_kubelet_signers_sign_for_nodes_only() {
         };
         check(signer, &request, &[usage, "digital signature"]).is_ok()
     };
-    let (node, nodes) = ("system:node:a", "system:nodes");
+    let node = "system:node:a";
+    let nodes = "system:nodes";
     assert!(allows(KUBELET_CLIENT, node, &[nodes], &[], "client auth"));
     assert!(!allows(KUBELET_CLIENT, "jane", &[nodes], &[], "client auth"));
     assert!(!allows(KUBELET_CLIENT, node, &[nodes, "system:masters"], &[], "client auth"));
@@ -221,7 +224,8 @@ fn the_removal_of_a_directory_that_is_gone_already_is_made_durable_before_the_fi
 
 #[test]
 fn a_start_from_zero_gives_up_after_eight_refusals() {
-    let (mut driver, key) = (Driver::new(ScaleFromZero::default()), ObjectKey::new(DEPLOYMENTS, "default", "web"));
+    let mut driver = Driver::new(ScaleFromZero::default());
+    let key = ObjectKey::new(DEPLOYMENTS, "default", "web");
     driver.put(&key, json!({"metadata": {"annotations": {ANNOTATION: "5s"}}, "spec": {"replicas": 0}}), &[]);
     let refused = || Input::Responded(key.clone(), Status::failure(403, None, "no").into());
     for _start in 0..2 {
@@ -238,7 +242,8 @@ fn a_start_from_zero_gives_up_after_eight_refusals() {
 
 #[test]
 fn a_sweep_waits_for_a_read_barrier_and_pauses_after_its_failure() {
-    let (mut driver, key) = (Driver::new(Sweeper(std::sync::Arc::default())), ObjectKey::new(API_SERVICES, "", ""));
+    let mut driver = Driver::new(Sweeper(std::sync::Arc::default()));
+    let key = ObjectKey::new(API_SERVICES, "", "");
     driver.put(&ObjectKey::new(API_SERVICES, "", "v1.sea"), json!({}), &[]);
     assert!(matches!(driver.call(Input::Wake), SweepCall::Barrier));
     driver.put(&ObjectKey::new(NAMESPACES, "", "shop"), json!({}), &[]);

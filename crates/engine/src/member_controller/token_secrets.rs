@@ -36,14 +36,16 @@ impl MemberController for TokenSecrets {
         let secret =
             view.object(key).filter(|secret| leads && !secret.is_terminating() && key_if_token(secret).is_some());
         let Some(secret) = secret else { return Step::end(Requeue::OnChange) };
-        let (old, version) = (secret.value(None), secret.revision().to_string());
+        let old = secret.value(None);
+        let version = secret.revision().to_string();
         let annotation = |name| old["metadata"]["annotations"][name].as_str().unwrap_or_default();
         let uid_of = |account: &Object| account.metadata().uid.as_ref().map(ToString::to_string).unwrap_or_default();
         let account = view.object(&ObjectKey::new(SERVICE_ACCOUNTS, &key.namespace, annotation(NAME)));
         let Some(account) = account.filter(|account| ["", &uid_of(account)].contains(&annotation(UID))) else {
             return send(request(Method::Delete, key).json(json!({"preconditions": {"resourceVersion": version}})));
         };
-        let (patch, uid) = (request(Method::Patch, key), uid_of(account));
+        let patch = request(Method::Patch, key);
+        let uid = uid_of(account);
         Step::<Self>::call((key.namespace.to_string(), claims_for_secret(account, secret)), move |_, _, data| {
             let Some(data) = data else { return Step::end(Requeue::Retry) };
             // Another authority means other keys, which refuse the old token.

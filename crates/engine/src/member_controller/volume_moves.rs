@@ -127,7 +127,8 @@ impl VolumeMoves {
     }
 
     fn carry_out(&mut self, view: &View, volume: Arc<Object>, order: Move) -> Next {
-        let (key, from) = (volume.key().clone(), volume.attribute(attribute::NODE).to_owned());
+        let key = volume.key().clone();
+        let from = volume.attribute(attribute::NODE).to_owned();
         let mut pods = users(view, &volume);
         let awaits_restore = PersistentVolume(&volume.value(None)).awaits_restore();
         if awaits_restore {
@@ -196,7 +197,8 @@ impl VolumeMoves {
 
 /// Why an order cannot begin.
 fn refusal(view: &View, volume: &Object, order: &Move, pods: &[Arc<Object>]) -> Option<String> {
-    let (from, claim) = (volume.attribute(attribute::NODE), storage::claim_of(volume));
+    let from = volume.attribute(attribute::NODE);
+    let claim = storage::claim_of(volume);
     let claim = claim.and_then(|claim| view.object(&claim)).map(|claim| claim.metadata());
     if claim.iter().chain([&volume.metadata()]).any(|metadata| metadata.deletion_timestamp.is_some()) {
         return Some("the claim or its volume is being deleted".into());

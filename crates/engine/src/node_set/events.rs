@@ -82,7 +82,8 @@ impl Node {
     /// Sends the writes whose turn has come.
     pub(super) fn write_events(&mut self, out: &mut Vec<(Arc<str>, NodeSetOutput)>) {
         while let Some((event, write)) = self.events.pop() {
-            let (user, (namespace, name)) = (UserInfo::node(&self.name), &event.key);
+            let user = UserInfo::node(&self.name);
+            let (namespace, name) = &event.key;
             let events = format!("/api/v1/namespaces/{namespace}/{}", EVENTS.resource);
             let request = match write {
                 EventWrite::Create { object, .. } => Request::new(Method::Post, events, user).json(object),

@@ -167,7 +167,8 @@ impl NodeFeed {
         let node_of = |object: &Option<Arc<Object>>| {
             object.as_ref().map(|pod| pod.attribute(NODE_NAME).to_owned()).unwrap_or_default()
         };
-        let (before, after) = (node_of(&change.old), node_of(&change.new));
+        let before = node_of(&change.old);
+        let after = node_of(&change.new);
         if let (Some(interests), Some(pod)) = (self.nodes.get_mut(&after), &change.new) {
             for key in interests.add(pod) {
                 self.readers.insert((key.clone(), after.clone()));

@@ -108,7 +108,8 @@ impl Feed {
         if position.is_some_and(|position| view.changed_after(position).all(|resource| IGNORED.contains(resource))) {
             return Vec::new();
         }
-        let (selection, grants) = (self.select(view), self.grants(options, view));
+        let selection = self.select(view);
+        let grants = self.grants(options, view);
         let gone = self.sent.extract_if(.., |key, _| !selection.contains_key(key));
         let mut items: Vec<Item> = gone.map(|(key, _)| Item::Delete(key)).collect();
         for (key, (object, fields)) in selection {
@@ -193,7 +194,8 @@ pub fn secrets_of(view: &View, node: &str) -> BTreeSet<ObjectKey> {
 
 /// The ConfigMaps, Secrets, claims and imported images that a pod names.
 pub(super) fn needs_of(pod: &Object) -> BTreeSet<ObjectKey> {
-    let (namespace, value) = (&*pod.key().namespace, pod.value(None));
+    let namespace = &*pod.key().namespace;
+    let value = pod.value(None);
     let annotation = |name: &str| value["metadata"]["annotations"][name].as_str();
     let mut needs = references(namespace, &value);
     needs.extend(storage::claims_of(pod));

@@ -77,7 +77,8 @@ pub fn check_request(options: &ServerOptions, view: &View, node: &str, call: &Ap
             if pod.attribute(NODE_NAME) == node {
                 (has_only(&body, &["kind", "apiVersion", "gracePeriodSeconds", "preconditions"]), JSON)
             } else {
-                (request.user, shows_answer) = (controller, false);
+                request.user = controller;
+                shows_answer = false;
                 (has_only(&body, &["preconditions"]) && must_follow_volume(view, node, pod), JSON)
             }
         }
@@ -201,8 +202,10 @@ fn must_follow_volume(view: &View, node: &str, pod: &Object) -> bool {
 
 /// Whether a patch is one of the controllers of folders and moves, and its content type. It ties the patch to the checked revision.
 fn check_volume(node: &str, volume: &Object, rest: &[&str], body: &mut Value) -> Result<(bool, &'static str), Status> {
-    let (holder, revision) = (volume.attribute(attribute::NODE), volume.revision().to_string());
-    let (metadata, annotations) = (&body["metadata"], &body["metadata"]["annotations"]);
+    let holder = volume.attribute(attribute::NODE);
+    let revision = volume.revision().to_string();
+    let metadata = &body["metadata"];
+    let annotations = &body["metadata"]["annotations"];
     let is_move = metadata.get("resourceVersion").is_some();
     if is_move && metadata["resourceVersion"] != revision {
         return Err(changed(volume.key()));

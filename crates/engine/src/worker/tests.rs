@@ -45,7 +45,8 @@ impl State {
         coracle_api::json::default(&mut value["metadata"], "uid", name);
         let namespace = if [CLUSTERS, IMAGES, PERSISTENT_VOLUMES].contains(&resource) { "" } else { "n" };
         let attributes = attributes.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        let (key, body) = (ObjectKey::new(resource, namespace, name), canonical_json(&value).into());
+        let key = ObjectKey::new(resource, namespace, name);
+        let body = canonical_json(&value).into();
         self.apply(Transaction { writes: vec![Write::Put { key, body, attributes }], ..Transaction::default() });
     }
 
@@ -68,7 +69,8 @@ impl State {
 
 #[test]
 fn a_worker_sees_what_its_pods_name_for_as_long_as_they_do() {
-    let (mut state, mut mirror) = (State::new(), Store::new(StoreOptions::default()));
+    let mut state = State::new();
+    let mut mirror = Store::new(StoreOptions::default());
     let mut feed = Feed::new("w".into(), Vec::new());
     let mut follow = |state: &State| {
         let changes = changes_of(&mirror.view(), feed.poll(&ServerOptions::default(), &state.0.view()), false);
@@ -101,7 +103,8 @@ fn a_worker_sees_what_its_pods_name_for_as_long_as_they_do() {
 
 #[test]
 fn a_worker_cannot_make_its_node_look_like_another() {
-    let (state, node) = (State::new(), json!({"metadata": {"name": "w", "labels": {WORKER_ROLE: ""}}}));
+    let state = State::new();
+    let node = json!({"metadata": {"name": "w", "labels": {WORKER_ROLE: ""}}});
     let changes = [
         ("metadata labels node-role.kubernetes.io/control-plane", json!("")),
         ("metadata labels node-role.kubernetes.io/worker", Value::Null),
@@ -128,7 +131,8 @@ fn a_worker_cannot_register_with_a_part_of_another_nodes_pod_range() {
 
 #[test]
 fn a_worker_writes_only_the_status_of_its_pods_and_gets_only_their_tokens() {
-    let (mut state, path) = (State::new(), |rest| format!("/api/v1/namespaces/n/{rest}"));
+    let mut state = State::new();
+    let path = |rest| format!("/api/v1/namespaces/n/{rest}");
     let changes = [("metadata annotations coracle.dev/key-value-server", json!("desk")), ("metadata uid", Value::Null)];
     state.permits_only(
         Method::Patch,
@@ -161,7 +165,8 @@ fn a_worker_writes_only_the_status_of_its_pods_and_gets_only_their_tokens() {
 
 #[test]
 fn a_worker_takes_a_volume_only_by_an_order() {
-    let (mut state, path) = (State::new(), "/api/v1/persistentvolumes/v");
+    let mut state = State::new();
+    let path = "/api/v1/persistentvolumes/v";
     let switch = |state: &State| {
         json!({"metadata": {"resourceVersion": state.0.view().revision().to_string(), "annotations": {MOVE: null, MOVED_FROM: "desk"}},
             "spec": {"csi": {"volumeAttributes": {"node": "w"}}, "nodeAffinity": storage::affinity_to("w")}})
@@ -185,7 +190,8 @@ fn a_worker_takes_a_volume_only_by_an_order() {
 
 #[test]
 fn a_worker_changes_a_deployment_only_to_start_it_from_zero() {
-    let (mut state, path) = (State::new(), "/apis/apps/v1/namespaces/n/deployments/web");
+    let mut state = State::new();
+    let path = "/apis/apps/v1/namespaces/n/deployments/web";
     let stopped = json!({"metadata": {"annotations": {"coracle.dev/scale-to-zero": "5m"}}, "spec": {"replicas": 0}});
     state.put(DEPLOYMENTS, "web", stopped, &[]);
     let scaled =

@@ -39,7 +39,8 @@ impl<'a> Archive<'a> {
         // The layout's names are short. Raw entries keep the library from reading a long one into memory.
         for entry in tar::Archive::new(Cursor::new(bytes)).entries_with_seek().ok()?.raw(true).take(ENTRIES_MAX) {
             let entry = entry.ok()?;
-            let (start, size) = (usize::try_from(entry.raw_file_position()).ok()?, usize::try_from(entry.size()).ok()?);
+            let start = usize::try_from(entry.raw_file_position()).ok()?;
+            let size = usize::try_from(entry.size()).ok()?;
             let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned();
             entries.insert(name, bytes.get(start..)?.get(..size)?);
         }

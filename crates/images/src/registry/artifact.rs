@@ -101,7 +101,8 @@ pub(super) fn choose_for_files(index: &OciImageIndex) -> Result<String, Refusal>
 
 /// What to fetch of an image.
 pub(super) fn plan(manifest: &OciImageManifest) -> Result<Plan, Refusal> {
-    let (config, layers) = (manifest.config.media_type.as_str(), manifest.layers.as_slice());
+    let config = manifest.config.media_type.as_str();
+    let layers = manifest.layers.as_slice();
     let is_wasm = |layer: &OciDescriptor| WASM_LAYERS.contains(&layer.media_type.as_str());
     if let Some(description) = layers.iter().find(|layer| layer.media_type.ends_with(DESCRIPTION)) {
         let without = || refuse(format!("it is an artifact of type {:?} without a program", description.media_type));
@@ -145,7 +146,8 @@ pub(super) fn check_artifact(config: &[u8]) -> Result<(), Refusal> {
     // An older format has an empty one.
     let Ok(config) = serde_json::from_slice::<Value>(config) else { return Ok(()) };
     let text = |field: &str| config[field].as_str().unwrap_or_default();
-    let (os, architecture) = (text("os"), text("architecture"));
+    let os = text("os");
+    let architecture = text("architecture");
     if !architecture.is_empty() && architecture != "wasm" {
         return Err(refuse(format!("it is an artifact for the architecture {architecture:?}, not \"wasm\"")));
     }
@@ -160,7 +162,8 @@ pub(super) fn entry(config: &[u8], marked: bool) -> Result<ImageConfig, Refusal>
     let value: Value =
         serde_json::from_slice(config).map_err(|error| refuse(format!("its config cannot be read: {error}")))?;
     let text = |field: &str| value[field].as_str().unwrap_or_default();
-    let (os, architecture) = (text("os"), text("architecture"));
+    let os = text("os");
+    let architecture = text("architecture");
     let own = &value["config"];
     let list = |field: &str| -> Vec<String> {
         own[field].as_array().into_iter().flatten().filter_map(|item| item.as_str().map(str::to_owned)).collect()

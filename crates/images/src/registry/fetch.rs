@@ -105,7 +105,9 @@ impl Fetcher {
             };
             let image = match self.contents(store, &found).await {
                 Ok(fetched) => {
-                    let (store, name, canonical) = (Arc::clone(store), name.to_owned(), canonical.to_owned());
+                    let store = Arc::clone(store);
+                    let name = name.to_owned();
+                    let canonical = canonical.to_owned();
                     let kept = tokio::task::spawn_blocking(move || store.keep(&name, &canonical, fetched)).await;
                     kept.map_err(|error| failed(error.to_string()))?
                         .map_err(|error| failed(super::error::chain(&error)))?
@@ -154,8 +156,8 @@ impl Fetcher {
         let new = if is_by_digest { Tree::by_digest } else { Tree::new };
         let mut tree = new(&self.dir, layers.len()).map_err(not_unpacked)?;
         for descriptor in layers {
-            let (file, descriptor) =
-                (layer::download(&found.visitor, descriptor, &self.dir).await?, descriptor.clone());
+            let file = layer::download(&found.visitor, descriptor, &self.dir).await?;
+            let descriptor = descriptor.clone();
             let add = move || tree.add(&descriptor, file.as_file()).map(|()| tree).map_err(not_unpacked);
             tree = layer::blocking(add).await?;
         }

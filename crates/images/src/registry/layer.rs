@@ -61,7 +61,9 @@ pub(super) async fn download(visitor: &Visitor, layer: &OciDescriptor, dir: &Pat
         |error: std::io::Error| Stopped::Failed(format!("cannot keep what comes in {}: {error}", dir.display()));
     let file = NamedTempFile::new_in(dir).map_err(failed)?;
     let mut out = tokio::fs::File::from_std(file.reopen().map_err(failed)?);
-    let (mut written, mut furthest, mut tries) = (0, 0, 0);
+    let mut written = 0;
+    let mut furthest = 0;
+    let mut tries = 0;
     while written < size {
         if let Err(why) = go_on(visitor, layer, &mut out, &mut written).await? {
             tries = if written > furthest { 0 } else { tries + 1 };

@@ -276,7 +276,8 @@ mod tests {
     #[test]
     fn a_hostile_layer_reaches_nothing_outside_of_its_folder() {
         let parent = tempfile::tempdir().unwrap();
-        let (outside, secret) = (parent.path().to_str().unwrap(), parent.path().join("secret"));
+        let outside = parent.path().to_str().unwrap();
+        let secret = parent.path().join("secret");
         fs::write(&secret, "own").unwrap();
         let mut tree = Tree::new(parent.path(), 1).unwrap();
         for path in ["link/secret", "link/.wh.secret", "link/.wh..wh..opq"] {

@@ -58,7 +58,9 @@ fn large() -> Vec<u8> {
 
 #[tokio::test]
 async fn a_pull_goes_on_where_the_connection_broke() {
-    let (node, registry, module) = (Node::new(), Registry::start(), large());
+    let node = Node::new();
+    let registry = Registry::start();
+    let module = large();
     let manifest = registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
     registry.break_off(3);
     let (image, info) = node.pull(&format!("{}/web:v1", registry.host)).await.unwrap();
@@ -69,7 +71,8 @@ async fn a_pull_goes_on_where_the_connection_broke() {
 
 #[tokio::test]
 async fn what_is_here_already_is_not_fetched_again_under_any_name() {
-    let (node, registry) = (Node::new(), Registry::start());
+    let node = Node::new();
+    let registry = Registry::start();
     for name in ["web", "other"] {
         registry.image(name, (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
     }
@@ -82,7 +85,9 @@ async fn what_is_here_already_is_not_fetched_again_under_any_name() {
 
 #[tokio::test]
 async fn contents_that_are_not_what_the_manifest_names_are_refused() {
-    let (node, registry, module) = (Node::new(), Registry::start(), large());
+    let node = Node::new();
+    let registry = Registry::start();
+    let module = large();
     registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
     let mut forged = module.clone();
     forged[1000] ^= 1;
@@ -94,7 +99,8 @@ async fn contents_that_are_not_what_the_manifest_names_are_refused() {
 
 #[tokio::test]
 async fn a_container_image_says_that_it_is_one() {
-    let (node, registry) = (Node::new(), Registry::start());
+    let node = Node::new();
+    let registry = Registry::start();
     let config = json!({"os": "linux", "architecture": "amd64", "config": {"Entrypoint": ["/app"]}});
     let layer = ("application/vnd.oci.image.layer.v1.tar+gzip", &b"never fetched"[..]);
     registry.image("web", (IMAGE_CONFIG, config.to_string().into_bytes()), layer);
@@ -105,7 +111,8 @@ async fn a_container_image_says_that_it_is_one() {
 
 #[tokio::test]
 async fn an_image_for_wasi_is_the_file_that_it_names_however_its_layer_is_packed() {
-    let (node, registry) = (Node::new(), Registry::start());
+    let node = Node::new();
+    let registry = Registry::start();
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
     header.set_size(MODULE.len() as u64);
@@ -130,7 +137,8 @@ async fn who_has_an_identity_token_is_let_in_with_what_it_is_exchanged_for() {
     const EXCHANGE: Key =
         Key::Token(&["POST /token ", "refresh_token=refresh-me", "grant_type=refresh_token", PULLS_WEB]);
     for part in ["/v2/", "/manifests/"] {
-        let (node, registry) = (Node::new(), Registry::start());
+        let node = Node::new();
+        let registry = Registry::start();
         registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
         registry.close(part, EXCHANGE);
         let image = format!("{}/web:v1", registry.host);
@@ -144,7 +152,9 @@ async fn who_has_an_identity_token_is_let_in_with_what_it_is_exchanged_for() {
 #[tokio::test]
 async fn a_token_is_fetched_for_whatever_asks_for_it_first() {
     for part in ["/v2/", "/manifests/", "/blobs/"] {
-        let (node, registry, module) = (Node::new(), Registry::start(), large());
+        let node = Node::new();
+        let registry = Registry::start();
+        let module = large();
         registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
         registry.close(part, Key::Token(&["GET /token?", PULLS_WEB]));
         let pulled = node.pull(&format!("{}/web:v1", registry.host)).await;
@@ -156,7 +166,8 @@ async fn a_token_is_fetched_for_whatever_asks_for_it_first() {
 async fn a_password_is_shown_to_whoever_a_refused_manifest_names() {
     let login = [Login { username: "user".into(), password: "pass".into() }];
     for key in [Key::Token(&["GET /token?", PULLS_WEB, LOGIN]), Key::Password] {
-        let (node, registry) = (Node::new(), Registry::start());
+        let node = Node::new();
+        let registry = Registry::start();
         registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
         registry.close("/manifests/", key);
         let image = format!("{}/web:v1", registry.host);
@@ -169,7 +180,9 @@ async fn a_password_is_shown_to_whoever_a_refused_manifest_names() {
 
 #[tokio::test]
 async fn a_pull_without_ranges_starts_again_and_ends_when_it_gets_no_further() {
-    let (node, registry, module) = (Node::new(), Registry::start(), large());
+    let node = Node::new();
+    let registry = Registry::start();
+    let module = large();
     registry.image(WITHOUT_RANGES, (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", &module));
     let name = format!("{}/{WITHOUT_RANGES}:v1", registry.host);
     registry.break_off(30);
@@ -181,7 +194,8 @@ async fn a_pull_without_ranges_starts_again_and_ends_when_it_gets_no_further() {
 
 #[tokio::test]
 async fn a_layer_that_is_too_long_or_no_webassembly_is_refused() {
-    let (node, registry) = (Node::new(), Registry::start());
+    let node = Node::new();
+    let registry = Registry::start();
     let name = format!("{}/web:v1", registry.host);
     registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", b"a plain text"));
     node.refuses(&name, "its program").await;
@@ -193,7 +207,8 @@ async fn a_layer_that_is_too_long_or_no_webassembly_is_refused() {
 #[tokio::test]
 async fn an_index_must_lead_to_an_image_for_wasi() {
     const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-    let (node, registry) = (Node::new(), Registry::start());
+    let node = Node::new();
+    let registry = Registry::start();
     let publish = |os: &str, inner: &str| {
         let entry = json!({"mediaType": "application/vnd.oci.image.manifest.v1+json", "digest": inner, "size": 1,
             "platform": {"os": os, "architecture": "wasm"}});
@@ -204,7 +219,8 @@ async fn an_index_must_lead_to_an_image_for_wasi() {
         digest(&index)
     };
     let image = registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
-    let (name, index) = (format!("{}/web:all", registry.host), publish("unknown", &image));
+    let name = format!("{}/web:all", registry.host);
+    let index = publish("unknown", &image);
     node.refuses(&name, "an index without an image for wasi/wasm").await;
     publish("wasip1", &index);
     node.refuses(&name, "its index leads to another index").await;

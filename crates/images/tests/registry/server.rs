@@ -150,7 +150,8 @@ impl Registry {
 
 /// A request with its body.
 fn read(stream: &mut TcpStream) -> String {
-    let (mut all, mut byte) = (Vec::new(), [0]);
+    let mut all = Vec::new();
+    let mut byte = [0];
     while !all.ends_with(b"\r\n\r\n") && stream.read(&mut byte).unwrap_or_default() == 1 {
         all.push(byte[0]);
     }

@@ -70,7 +70,8 @@ impl Index {
             None => format!("ClusterRoleBinding {:?}", cut(&key.name)),
         };
         for subject in value["subjects"].as_array().into_iter().flatten() {
-            let (kind, name) = (text(subject, "kind"), text(subject, "name"));
+            let kind = text(subject, "kind");
+            let name = text(subject, "name");
             let mut shown = name.to_owned();
             let grants = match kind {
                 "User" => self.users.entry(name.to_owned()),

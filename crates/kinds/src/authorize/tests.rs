@@ -70,7 +70,8 @@ fn a_user_may_do_what_he_his_groups_or_his_account_are_bound_to() {
         .bound("read", "", json!({"kind": "User", "name": "ann"}))
         .bound("list", "shop", json!({"kind": "Group", "name": "dev"}))
         .bound("log", "shop", json!({"kind": "ServiceAccount", "name": "app", "namespace": "other"}));
-    let (ann, bob) = (user("ann", &["dev"]), user("bob", &[]));
+    let ann = user("ann", &["dev"]);
+    let bob = user("bob", &[]);
     assert_eq!(cluster.may(&ann, "get", "pods", "anywhere", "web"), "yes");
     assert_eq!(cluster.may(&ann, "list", "pods", "shop", ""), "yes");
     assert_eq!(

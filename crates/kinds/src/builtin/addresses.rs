@@ -51,7 +51,8 @@ pub(super) fn service_cidr() -> Rules {
 }
 
 fn check_ranges(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (ranges, at) = (items(spec, "cidrs"), path.child("cidrs"));
+    let ranges = items(spec, "cidrs");
+    let at = path.child("cidrs");
     if ranges.is_empty() {
         return causes.required(&at, "at least one CIDR required");
     }
@@ -70,7 +71,9 @@ fn check_ranges(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// An update may only add a range of the other family.
 fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (ranges, before, at) = (items(spec, "cidrs"), items(old, "cidrs"), path.child("cidrs"));
+    let ranges = items(spec, "cidrs");
+    let before = items(old, "cidrs");
+    let at = path.child("cidrs");
     if ranges.len() < before.len() {
         return causes.immutable(&at, &spec["cidrs"], &old["cidrs"]);
     }

@@ -224,7 +224,8 @@ fn param_ref(binding: &Value, _: Now) -> Value {
     }
     cell.push_str("},MatchExpressions:[]LabelSelectorRequirement{");
     for one in items(selector, "matchExpressions") {
-        let (key, operator) = (text(one, "key"), text(one, "operator"));
+        let key = text(one, "key");
+        let operator = text(one, "operator");
         let values = items(one, "values").iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" ");
         let _ = write!(cell, "LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{values}],}},");
     }

@@ -71,8 +71,10 @@ impl Strategy for ApiServiceStrategy {
 }
 
 fn check_names(object: &Value, root: &FieldPath, causes: &mut Causes) {
-    let (group, version) = (text(&object["spec"], "group"), text(&object["spec"], "version"));
-    let (name, expected) = (text(&object["metadata"], "name"), format!("{version}.{group}"));
+    let group = text(&object["spec"], "group");
+    let version = text(&object["spec"], "version");
+    let name = text(&object["metadata"], "name");
+    let expected = format!("{version}.{group}");
     if !name.is_empty() && name != expected {
         let why = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
         causes.invalid(&root.children(&["metadata", "name"]), name, why);
@@ -87,7 +89,8 @@ fn check_names(object: &Value, root: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_trust(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (is_local, bundle) = (spec["service"].is_null(), text(spec, "caBundle"));
+    let is_local = spec["service"].is_null();
+    let bundle = text(spec, "caBundle");
     if is_local && !bundle.is_empty() {
         let size = format!("{} bytes", bundle.trim_end_matches('=').len() * 3 / 4);
         causes.invalid(&path.child("caBundle"), size, "local APIServices may not have a caBundle");

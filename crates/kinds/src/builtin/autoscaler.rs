@@ -120,7 +120,8 @@ fn scaling_rules() -> Vec<FieldRule> {
 }
 
 fn check_maximum(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (most, path) = (spec["maxReplicas"].as_i64().unwrap_or(0), path.child("maxReplicas"));
+    let most = spec["maxReplicas"].as_i64().unwrap_or(0);
+    let path = path.child("maxReplicas");
     match most {
         0 => causes.required(&path, "must be set and greater than 0"),
         ..0 => causes.invalid(&path, most, "must be greater than or equal to 1"),
@@ -230,8 +231,8 @@ fn targets(autoscaler: &Value, _now: Now) -> Value {
     const SHOWN: usize = 2;
     let one = |(index, metric): (usize, &Value)| {
         let source = source_of(metric).unwrap_or_default();
-        let (target, current) =
-            (&metric[source]["target"], &autoscaler["status"]["currentMetrics"][index][source]["current"]);
+        let target = &metric[source]["target"];
+        let current = &autoscaler["status"]["currentMetrics"][index][source]["current"];
         let field =
             ["averageValue", "averageUtilization"].into_iter().find(|name| !target[name].is_null()).unwrap_or("value");
         let [current, target] = [current, target].map(|side| match &side[field] {

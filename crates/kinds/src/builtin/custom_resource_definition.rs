@@ -86,7 +86,8 @@ impl Strategy for DefinitionStrategy {
             }
             return;
         }
-        let (name, spec) = (text(&object["metadata"], "name"), &object["spec"]);
+        let name = text(&object["metadata"], "name");
+        let spec = &object["spec"];
         if old.is_none() && name != format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group")) {
             causes.invalid(&FieldPath::new("metadata.name"), name, r#"must be spec.names.plural+"."+spec.group"#);
         }
@@ -161,7 +162,8 @@ fn check_label(name: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_spec(spec: &Value, old: &Value, causes: &mut Causes) {
     let path = FieldPath::new("spec");
-    let (group, at) = (text(spec, "group"), path.child("group"));
+    let group = text(spec, "group");
+    let at = path.child("group");
     match dns_subdomain(group) {
         _ if group.is_empty() => causes.required(&at, ""),
         errors if !errors.is_empty() => causes.invalid(&at, group, errors.join(",")),
@@ -203,7 +205,8 @@ fn check_names(names: &Value, path: &FieldPath, causes: &mut Causes) {
 /// The paths are those of Kubernetes' internal type, which has no `webhook`.
 fn check_conversion(conversion: &Value, path: &FieldPath, causes: &mut Causes) {
     causes.one_of(&path.child("strategy"), text(conversion, "strategy"), &["None", "Webhook"]);
-    let (config, config_path) = (&conversion["webhook"]["clientConfig"], path.child("webhookClientConfig"));
+    let config = &conversion["webhook"]["clientConfig"];
+    let config_path = path.child("webhookClientConfig");
     let versions = bounded(&conversion["webhook"], "conversionReviewVersions", path, causes);
     let path = path.child("conversionReviewVersions");
     if conversion["strategy"] != "Webhook" {
@@ -258,7 +261,8 @@ fn check_immutable(object: &Value, old: &Value, causes: &mut Causes) {
 }
 
 fn check_stored_versions(object: &Value, causes: &mut Causes) {
-    let (stored, path) = (items(&object["status"], "storedVersions"), FieldPath::new("status.storedVersions"));
+    let stored = items(&object["status"], "storedVersions");
+    let path = FieldPath::new("status.storedVersions");
     if stored.is_empty() {
         return causes.invalid(&path, Value::Null, "must have at least one stored version");
     }
@@ -285,7 +289,8 @@ fn check_approval(object: &Value, causes: &mut Causes) {
     }
     let path = FieldPath::new("metadata.annotations").key(Definition::APPROVAL);
     let why = |form: &str| {
-        let (name, link) = (Definition::APPROVAL, "https://github.com/kubernetes/enhancements/pull/1111");
+        let name = Definition::APPROVAL;
+        let link = "https://github.com/kubernetes/enhancements/pull/1111";
         format!("protected groups must have approval annotation {name:?}{form}, see {link}")
     };
     let is_url =

@@ -109,7 +109,8 @@ fn check_deadline(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// Checks the selector and the template of a Deployment or a ReplicaSet, and that the one selects the other.
 pub(super) fn check_selector_and_template(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (selector, at) = (&spec["selector"], path.child("selector"));
+    let selector = &spec["selector"];
+    let at = path.child("selector");
     if selector.is_null() {
         causes.required(&at, "");
     }
@@ -129,7 +130,8 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
         }
         "Recreate" => {}
         "RollingUpdate" => {
-            let (unavailable, surge) = (&rolling["maxUnavailable"], &rolling["maxSurge"]);
+            let unavailable = &rolling["maxUnavailable"];
+            let surge = &rolling["maxSurge"];
             check_count_or_percent(unavailable, &at.child("maxUnavailable"), causes);
             check_count_or_percent(surge, &at.child("maxSurge"), causes);
             if amount(unavailable) == 0 && amount(surge) == 0 {
@@ -250,7 +252,8 @@ mod tests {
 
     #[test]
     fn the_selector_is_for_ever() {
-        let (mut old, mut new) = (deployment(), deployment());
+        let mut old = deployment();
+        let mut new = deployment();
         new["spec"]["selector"]["matchLabels"]["app"] = "d2".into();
         new["spec"]["template"]["metadata"]["labels"]["app"] = "d2".into();
         rules().default(&mut old);

@@ -97,7 +97,8 @@ fn check_ports(ports: &[Value], path: &FieldPath, causes: &mut Causes) {
         return;
     }
     for (index, port) in ports.iter().enumerate() {
-        let (at, name) = (path.index(index), text(port, "name"));
+        let at = path.index(index);
+        let name = text(port, "name");
         causes.text(port, &at, "name").unless_empty().format(dns_label);
         if ports[..index].iter().any(|other| text(other, "name") == name) {
             causes.duplicate(&at.child("name"), name);
@@ -115,7 +116,8 @@ fn check_endpoints(object: &Value, path: &FieldPath, causes: &mut Causes) {
         return;
     }
     for (index, endpoint) in endpoints.iter().enumerate() {
-        let (path, addresses) = (path.index(index), items(endpoint, "addresses"));
+        let path = path.index(index);
+        let addresses = items(endpoint, "addresses");
         let at = path.child("addresses");
         if addresses.is_empty() {
             causes.required(&at, "must contain at least 1 address");
@@ -138,7 +140,8 @@ fn check_endpoints(object: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_address(address: &Value, kind: &str, list: &FieldPath, index: usize, causes: &mut Causes) {
-    let (text, at) = (address.as_str().unwrap_or_default(), list.index(index));
+    let text = address.as_str().unwrap_or_default();
+    let at = list.index(index);
     if kind == "FQDN" {
         let name = text.strip_suffix('.').unwrap_or(text);
         let wrong = dns_subdomain(name);

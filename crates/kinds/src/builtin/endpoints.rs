@@ -79,7 +79,8 @@ fn check_subset(subset: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     let ports = items(subset, "ports");
     for (index, port) in ports.iter().enumerate() {
-        let (path, name) = (path.child("ports").index(index), text(port, "name"));
+        let path = path.child("ports").index(index);
+        let name = text(port, "name");
         if ports.len() > 1 && name.is_empty() {
             causes.required(&path.child("name"), "");
         } else if !name.is_empty() {

@@ -26,7 +26,8 @@ pub(crate) fn check_role(context: &StrategyContext<'_>, role: &Value, old: Optio
     if user.is_master() || old.is_some_and(|old| same_but_for_collection(role, old)) {
         return Ok(());
     }
-    let (name, namespace) = (text(&role["metadata"], "name"), text(&role["metadata"], "namespace"));
+    let name = text(&role["metadata"], "name");
+    let namespace = text(&role["metadata"], "namespace");
     let resource = if role["kind"] == "Role" { &ROLES } else { &CLUSTER_ROLES };
     let access = context.access;
     let escalate = ResourceAttributes {
@@ -63,7 +64,8 @@ pub(crate) fn check_binding(
     if user.is_master() || old.is_some_and(|old| same_but_for_collection(binding, old)) {
         return Ok(());
     }
-    let (name, namespace) = (text(&binding["metadata"], "name"), text(&binding["metadata"], "namespace"));
+    let name = text(&binding["metadata"], "name");
+    let namespace = text(&binding["metadata"], "namespace");
     let reference = &binding["roleRef"];
     // A reference to nothing that could be there is for validation to refuse.
     let Some(key) = role_key(reference, namespace) else { return Ok(()) };
@@ -127,7 +129,8 @@ fn is_too_costly(held: &[PolicyRule], wanted: &[PolicyRule]) -> bool {
     fn lists(rule: &PolicyRule) -> [&[String]; 5] {
         [&rule.verbs, &rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls]
     }
-    let (mut permissions, mut bytes) = (0_usize, 0_usize);
+    let mut permissions = 0_usize;
+    let mut bytes = 0_usize;
     for lists in wanted.iter().map(lists) {
         let count = lists.iter().map(|list| list.len().max(1)).fold(1, usize::saturating_mul);
         let longest: usize = lists.iter().filter_map(|list| list.iter().map(String::len).max()).sum();

@@ -147,7 +147,8 @@ fn check_new_style(object: &Value, causes: &mut Causes) {
     for (field, limit, needed) in
         [("reportingInstance", 128, true), ("action", 128, true), ("reason", 128, true), ("message", 1024, false)]
     {
-        let (value, path) = (text(object, field), FieldPath::new(field));
+        let value = text(object, field);
+        let path = FieldPath::new(field);
         if needed && value.is_empty() {
             causes.required(&path, "");
         }

@@ -102,7 +102,8 @@ fn check_schema(schema: &Value, path: &FieldPath, causes: &mut Causes) {
             "only the schema named 'exempt' may have matchingPrecedence 1",
         );
     }
-    let (method, supported) = (&schema["spec"]["distinguisherMethod"], ["ByNamespace", "ByUser"]);
+    let method = &schema["spec"]["distinguisherMethod"];
+    let supported = ["ByNamespace", "ByUser"];
     if !method.is_null() && !supported.contains(&text(method, "type")) {
         causes.not_supported(&path.child("spec.distinguisherMethod.type"), json!({"Type": method["type"]}), &supported);
     }
@@ -220,7 +221,8 @@ pub(super) fn priority_level() -> Rules {
 }
 
 fn check_level(level: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (spec, path) = (&level["spec"], path.child("spec"));
+    let spec = &level["spec"];
+    let path = path.child("spec");
     let kind = text(spec, "type");
     if (level["metadata"]["name"] == "exempt") != (kind == "Exempt") {
         causes.invalid(&path.child("type"), kind, "must be 'Exempt' if and only if `name` is 'exempt'");
@@ -237,7 +239,8 @@ fn check_level(level: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_response(response: &Value, path: &FieldPath, causes: &mut Causes) {
     const HASH_BITS_MAX: f64 = 60.0;
-    let (queuing, at) = (&response["queuing"], path.child("queuing"));
+    let queuing = &response["queuing"];
+    let at = path.child("queuing");
     let [hand, queues] = ["handSize", "queues"].map(|name| queuing[name].as_i64().unwrap_or(0));
     match (text(response, "type"), queuing.is_null()) {
         ("Reject", false) => causes.forbidden(&at, "must be nil if limited.limitResponse.type is not Limited"),

@@ -69,7 +69,8 @@ impl Strategy for IngressStrategy {
         if subresource == "status" {
             return;
         }
-        let (spec, path) = (&object["spec"], FieldPath::new("spec"));
+        let spec = &object["spec"];
+        let path = FieldPath::new("spec");
         check_spec(spec, &path, causes);
         let annotation = &object["metadata"]["annotations"][CLASS_ANNOTATION];
         let class = &spec["ingressClassName"];
@@ -99,7 +100,8 @@ fn check_hosts(context: &StrategyContext<'_>, object: &Value, old: &Value) -> Re
     let (hosts, served) =
         Hosts::of(view.list(&INGRESS_CLASSES, None), view.list(&INGRESSES, None), |one| view.decode(one));
     let [new, old] = [object, old].map(|value| Claim::deserialize(value).unwrap_or_default());
-    let (metadata, added) = (&object["metadata"], &hosts.claimed_by(&new) - &hosts.claimed_by(&old));
+    let metadata = &object["metadata"];
+    let added = &hosts.claimed_by(&new) - &hosts.claimed_by(&old);
     let namespace = text(metadata, "namespace");
     // A new wildcard would keep another namespace from its own domain.
     let is_new_wildcard = |host: &&str| host.starts_with('*') && hosts.owner(host) != Some(namespace);
@@ -141,7 +143,8 @@ fn addresses(object: &Value) -> String {
 }
 
 fn check_spec(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (rules, backend) = (items(spec, "rules"), &spec["defaultBackend"]);
+    let rules = items(spec, "rules");
+    let backend = &spec["defaultBackend"];
     if rules.is_empty() && backend.is_null() {
         causes.invalid(path, spec["rules"].clone(), "either `defaultBackend` or `rules` must be specified");
     }
@@ -174,7 +177,8 @@ fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
     if rule["http"].is_null() {
         return;
     }
-    let (paths, at) = (items(&rule["http"], "paths"), path.children(&["http", "paths"]));
+    let paths = items(&rule["http"], "paths");
+    let at = path.children(&["http", "paths"]);
     if paths.is_empty() {
         causes.required(&at, "");
     }
@@ -185,7 +189,8 @@ fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_path(one: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (value, at) = (text(one, "path"), path.child("path"));
+    let value = text(one, "path");
+    let at = path.child("path");
     let is_absolute = value.starts_with('/');
     match one["pathType"].as_str() {
         None => causes.required(&path.child("pathType"), "pathType must be specified"),
@@ -215,7 +220,8 @@ fn check_path(one: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_backend(backend: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (service, resource) = (&backend["service"], &backend["resource"]);
+    let service = &backend["service"];
+    let resource = &backend["resource"];
     match (service.is_null(), resource.is_null()) {
         (true, true) => causes.invalid(path, "", "resource or service backend is required"),
         (false, false) => causes.invalid(path, "", "cannot set both resource and service backends"),
@@ -223,7 +229,8 @@ fn check_backend(backend: &Value, path: &FieldPath, causes: &mut Causes) {
         (false, true) => {
             let at = path.child("service");
             causes.text(service, &at, "name").required().format(dns_label);
-            let (port, at) = (&service["port"], at.child("port"));
+            let port = &service["port"];
+            let at = at.child("port");
             match (text(port, "name"), port["number"].as_i64().unwrap_or(0)) {
                 ("", 0) => causes.required(path, "port name or number is required"),
                 ("", number) => causes.invalid_each(&at.child("number"), number, port_number(number)),

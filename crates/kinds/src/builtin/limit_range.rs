@@ -61,7 +61,8 @@ fn limit_type(name: &str) -> Vec<String> {
 }
 
 fn check_item(item: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (kind, mut names) = (text(item, "type"), BTreeSet::new());
+    let kind = text(item, "type");
+    let mut names = BTreeSet::new();
     let check = if matches!(kind, "Container" | "Pod") { check_name } else { check_resource_name };
     for list in ["max", "min", "default", "defaultRequest", RATIO] {
         for (name, _) in entries(item, list) {
@@ -85,7 +86,8 @@ fn check_item(item: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_order(item: &Value, name: &str, path: &FieldPath, causes: &mut Causes) {
-    let (amount, written) = (|list: &str| Quantity::of(&item[list][name]), |list: &str| text(&item[list], name));
+    let amount = |list: &str| Quantity::of(&item[list][name]);
+    let written = |list: &str| text(&item[list], name);
     let mut refuse =
         |at: &str, shown: &str, why: String| causes.invalid(&path.child(at).key(name), written(shown), why);
     for [low, high, at, shown] in ORDER {

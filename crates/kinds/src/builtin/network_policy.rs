@@ -62,8 +62,10 @@ impl Strategy for NetworkPolicyStrategy {
     }
 
     fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
-        let (spec, path) = (&object["spec"], FieldPath::new("spec"));
-        let (types, at) = (items(spec, "policyTypes"), path.child("policyTypes"));
+        let spec = &object["spec"];
+        let path = FieldPath::new("spec");
+        let types = items(spec, "policyTypes");
+        let at = path.child("policyTypes");
         if types.len() > 2 {
             causes.invalid(&at, spec["policyTypes"].clone(), "may not specify more than two policyTypes");
         } else {
@@ -78,7 +80,9 @@ impl Strategy for NetworkPolicyStrategy {
 
 fn check_port(port: &Value, path: &FieldPath, causes: &mut Causes) {
     causes.text(port, path, "protocol").one_of(&["TCP", "UDP", "SCTP"]);
-    let (at, at_end, end) = (path.child("port"), path.child("endPort"), port["endPort"].as_i64());
+    let at = path.child("port");
+    let at_end = path.child("endPort");
+    let end = port["endPort"].as_i64();
     match (&port["port"], end) {
         (Value::Null, Some(end)) => causes.invalid(&at_end, end, "may not be specified when `port` is not specified"),
         (Value::Null, None) => {}
@@ -117,14 +121,16 @@ fn check_peer(peer: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_block(block: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (cidr, at) = (text(block, "cidr"), path.child("cidr"));
+    let cidr = text(block, "cidr");
+    let at = path.child("cidr");
     if cidr.is_empty() {
         return causes.required(&at, "");
     }
     check_range(cidr, &at, causes);
     let Some(whole) = Range::parse(cidr) else { return };
     for (index, except) in items(block, "except").iter().enumerate() {
-        let (text, at) = (except.as_str().unwrap_or_default(), path.child("except").index(index));
+        let text = except.as_str().unwrap_or_default();
+        let at = path.child("except").index(index);
         check_range(text, &at, causes);
         if Range::parse(text).is_some_and(|part| !part.is_strictly_within(whole)) {
             causes.invalid(&at, text, "must be a strict subset of `cidr`");

@@ -120,7 +120,8 @@ impl Strategy for NodeStrategy {
     }
 
     fn validate(&self, object: &Value, old: Option<&Value>, subresource: &str, causes: &mut Causes) {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let at_spec = FieldPath::new("spec");
         let taints = |causes: &mut Causes| {
             // Kubernetes reports taints as if they were metadata.

@@ -131,7 +131,8 @@ impl Strategy for VolumeStrategy {
 
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         const TIME: &str = "lastPhaseTransitionTime";
-        let (status, old) = (&mut object["status"], &old["status"]);
+        let status = &mut object["status"];
+        let old = &old["status"];
         if status[TIME].is_null() {
             restore(status, old, TIME);
         }
@@ -172,7 +173,8 @@ pub(super) fn short_modes(parent: &Value) -> Value {
 }
 
 fn check_capacity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (path, count) = (path.child("capacity"), entries(spec, "capacity").count());
+    let path = path.child("capacity");
+    let count = entries(spec, "capacity").count();
     if count == 0 {
         causes.required(&path, "");
     }
@@ -201,7 +203,8 @@ fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// The old spec of a local volume with the new spec's node. Such a volume may change its node together with its affinity.
 fn after_move(spec: &Value, old: &Value) -> Option<Value> {
-    let (node, before) = (spec["csi"]["volumeAttributes"]["node"].as_str()?, &old["csi"]["volumeAttributes"]["node"]);
+    let node = spec["csi"]["volumeAttributes"]["node"].as_str()?;
+    let before = &old["csi"]["volumeAttributes"]["node"];
     (old["csi"]["driver"] == storage::LOCAL_DRIVER && before.as_str()? != node).then(|| {
         let mut moved = old.clone();
         moved["csi"]["volumeAttributes"]["node"] = node.into();

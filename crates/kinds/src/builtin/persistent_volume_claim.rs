@@ -95,7 +95,8 @@ fn align_sources(spec: &mut Value) {
     if !text(&spec["dataSourceRef"], "namespace").is_empty() {
         set(spec, "dataSourceRef", Value::Null);
     }
-    let (source, reference) = (spec["dataSource"].clone(), spec["dataSourceRef"].clone());
+    let source = spec["dataSource"].clone();
+    let reference = spec["dataSourceRef"].clone();
     match (text(&source, "apiGroup"), text(&source, "kind")) {
         _ if source.is_null() => set(spec, "dataSource", reference),
         _ if !reference.is_null() => {}
@@ -114,7 +115,8 @@ fn capacity(claim: &Value, _now: Now) -> Value {
 }
 
 fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Causes) {
-    let (mut spec, before) = (claim["spec"].clone(), &old["spec"]);
+    let mut spec = claim["spec"].clone();
+    let before = &old["spec"];
     for settable in ["volumeName", "storageClassName"].into_iter().filter(|name| before[name].is_null()) {
         restore(&mut spec, before, settable);
     }

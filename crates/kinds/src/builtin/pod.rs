@@ -168,7 +168,8 @@ impl Strategy for PodStrategy {
             ("status.podIP".into(), pod_ip(object).into()),
             ("status.podIPs".into(), pod_ip(object).into()),
         ]);
-        let (name, volumes) = (text(&object["metadata"], "name"), items(&object["spec"], "volumes"));
+        let name = text(&object["metadata"], "name");
+        let volumes = items(&object["spec"], "volumes");
         let claims: Vec<String> =
             volumes.iter().filter_map(|volume| storage::claim_name(name, Volume(volume))).collect();
         if !claims.is_empty() {

@@ -33,7 +33,8 @@ const COLUMNS: &[Column] = &[
 ];
 
 fn check_value(class: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (name, value) = (text(&class["metadata"], "name"), class["value"].as_i64().unwrap_or(0));
+    let name = text(&class["metadata"], "name");
+    let value = class["value"].as_i64().unwrap_or(0);
     if name.starts_with("system-") {
         check_system_class(class, name, value, causes);
     } else if value > USER_MAX {

@@ -89,7 +89,8 @@ fn check_together(spec: &Value, scopes: &[&str], value: &Shown, path: &FieldPath
 
 fn check_scopes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let scopes: Vec<&str> = items(spec, "scopes").iter().filter_map(Value::as_str).collect();
-    let (path, value) = (path.child("scopes"), Shown::from(spec["scopes"].clone()));
+    let path = path.child("scopes");
+    let value = Shown::from(spec["scopes"].clone());
     if scopes.iter().any(|scope| limitable(scope).is_none()) {
         causes.invalid(&path, value.clone(), "unsupported scope");
     }
@@ -97,10 +98,12 @@ fn check_scopes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_scope_selector(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (selector, path) = (&spec["scopeSelector"], path.child("scopeSelector.matchExpressions"));
+    let selector = &spec["scopeSelector"];
+    let path = path.child("scopeSelector.matchExpressions");
     let mut scopes = Vec::new();
     for expression in items(selector, "matchExpressions") {
-        let (scope, operator) = (text(expression, "scopeName"), text(expression, "operator"));
+        let scope = text(expression, "scopeName");
+        let operator = text(expression, "operator");
         scopes.push(scope);
         if limitable(scope).is_none() {
             causes.invalid(&path.child("scopeName"), scope, "unsupported scope");

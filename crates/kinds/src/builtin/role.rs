@@ -64,7 +64,8 @@ impl RoleStrategy {
         }
         let filled = |field: &str| !items(rule, field).is_empty();
         if filled("nonResourceURLs") {
-            let (path, urls) = (path.child("nonResourceURLs"), &rule["nonResourceURLs"]);
+            let path = path.child("nonResourceURLs");
+            let urls = &rule["nonResourceURLs"];
             if matches!(self, Self::Role) {
                 causes.invalid(&path, urls.clone(), "namespaced rules cannot apply to non-resource URLs");
             }

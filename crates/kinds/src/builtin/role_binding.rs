@@ -134,7 +134,8 @@ impl RoleBindingStrategy {
     }
 
     fn check_subject(&self, subject: &Value, path: &FieldPath, causes: &mut Causes) {
-        let (kind, group) = (text(subject, "kind"), text(subject, "apiGroup"));
+        let kind = text(subject, "kind");
+        let group = text(subject, "apiGroup");
         causes.text(subject, path, "name").required();
         match kind {
             "ServiceAccount" => {
@@ -198,7 +199,8 @@ mod tests {
 
     #[test]
     fn the_role_of_a_binding_stays() {
-        let (old, mut new) = (defaulted(binding()), defaulted(binding()));
+        let old = defaulted(binding());
+        let mut new = defaulted(binding());
         new["roleRef"]["name"] = "edit".into();
         assert_eq!(
             texts(rules(RoleBindingStrategy::RoleBinding).validate(&new, Some(&old), "")),

@@ -21,7 +21,8 @@ const COLUMNS: &[Column] =
     &[table::NAME, table::column("Handler", "string", "").showing(Cell::Field("handler")), table::AGE];
 
 fn check_scheduling(scheduling: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (tolerations, path) = (items(scheduling, "tolerations"), path.child("tolerations"));
+    let tolerations = items(scheduling, "tolerations");
+    let path = path.child("tolerations");
     check_tolerations(tolerations, &path, causes);
     let mut seen = BTreeSet::new();
     for (index, toleration) in tolerations.iter().enumerate() {
@@ -57,7 +58,8 @@ mod tests {
     #[test]
     fn a_handler_is_needed_and_stays() {
         assert_eq!(texts(rules().validate(&json!({}), None, "")), ["handler: Required value"]);
-        let (new, old) = (json!({"handler": "b"}), json!({"handler": "a"}));
+        let new = json!({"handler": "b"});
+        let old = json!({"handler": "a"});
         let wrong = texts(rules().validate(&new, Some(&old), ""));
         assert_eq!(wrong, ["handler: Invalid value: \"b\": field is immutable"]);
     }

@@ -37,13 +37,15 @@ pub(super) fn binding_rules() -> Rules {
 
 impl Strategy for BindingStrategy {
     fn validate(&self, object: &Value, _old: Option<&Value>, _subresource: &str, causes: &mut Causes) {
-        let (target, path) = (&object["target"], FieldPath::new("target"));
+        let target = &object["target"];
+        let path = FieldPath::new("target");
         let kind = text(target, "kind");
         if !matches!(kind, "" | "Node") {
             causes.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
         }
         causes.text(target, &path, "name").required();
-        let (metadata, at) = (&object["metadata"], FieldPath::new("metadata"));
+        let metadata = &object["metadata"];
+        let at = FieldPath::new("metadata");
         check_labels(&metadata["labels"], &at.child("labels"), causes);
         check_annotations(&metadata["annotations"], &at.child("annotations"), causes);
         // The pod gets the annotations of its binding, and these are fixed at its creation.

@@ -120,7 +120,8 @@ fn tls_warning(object: &Value) -> Option<String> {
         let begins = text.split("-----BEGIN ").skip(1).filter(|block| block.contains("-----END "));
         begins.filter_map(|block| block.split_once("-----").map(|(kind, _)| kind.to_owned())).collect::<Vec<_>>()
     };
-    let (certificate, key) = (types("tls.crt"), types("tls.key"));
+    let certificate = types("tls.crt");
+    let key = types("tls.key");
     let is_key = |kind: &String| kind.ends_with("PRIVATE KEY");
     let list = |types: &[String]| format!("[{}]", types.join(" "));
     if !certificate.iter().any(|kind| kind == "CERTIFICATE") {
@@ -186,7 +187,8 @@ mod tests {
 
     #[test]
     fn the_type_is_for_ever() {
-        let (new, old) = (json!({"type": "b"}), json!({"type": "a"}));
+        let new = json!({"type": "b"});
+        let old = json!({"type": "a"});
         let wrong = texts(rules().validate(&new, Some(&old), ""));
         assert_eq!(wrong, ["type: Invalid value: \"b\": field is immutable"]);
     }

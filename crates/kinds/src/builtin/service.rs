@@ -252,7 +252,8 @@ fn external_ip(object: &Value) -> String {
 
 fn ports(spec: &Value) -> String {
     let port = |port: &Value| {
-        let (number, protocol) = (port["port"].as_i64().unwrap_or(0), text(port, "protocol"));
+        let number = port["port"].as_i64().unwrap_or(0);
+        let protocol = text(port, "protocol");
         match port["nodePort"].as_i64().unwrap_or(0) {
             0 => format!("{number}/{protocol}"),
             node => format!("{number}:{node}/{protocol}"),

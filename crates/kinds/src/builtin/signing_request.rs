@@ -95,7 +95,8 @@ struct SigningRequestStrategy;
 
 impl Strategy for SigningRequestStrategy {
     fn prepare_create(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        let (user, spec) = (&context.request.user, &mut object["spec"]);
+        let user = &context.request.user;
+        let spec = &mut object["spec"];
         set(spec, "username", user.name.as_str());
         set(spec, "uid", (!user.uid.is_empty()).then_some(user.uid.as_str()));
         set(spec, "groups", (!user.groups.is_empty()).then(|| json!(user.groups)));
@@ -112,7 +113,8 @@ impl Strategy for SigningRequestStrategy {
 
     fn prepare_update(&self, context: &mut StrategyContext<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
         restore(object, old, "spec");
-        let (status, before) = (&mut object["status"], &old["status"]);
+        let status = &mut object["status"];
+        let before = &old["status"];
         match context.subresource {
             "approval" => restore(status, before, "certificate"),
             "status" => keep_decisions(status, before),
@@ -244,7 +246,8 @@ fn check_status(status: &Value, old: &Value, path: &FieldPath, causes: &mut Caus
     if text(status, "certificate") == text(old, "certificate") {
         return;
     }
-    let (blocks, at) = (pem::blocks(&status["certificate"]), path.child("certificate"));
+    let blocks = pem::blocks(&status["certificate"]);
+    let at = path.child("certificate");
     if !text(old, "certificate").is_empty() {
         causes.forbidden(&at, "updates may not modify existing certificate content");
     } else if blocks.is_empty() {

@@ -92,7 +92,8 @@ fn check_management(policy: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (rolling, at) = (&strategy["rollingUpdate"], path.child("rollingUpdate"));
+    let rolling = &strategy["rollingUpdate"];
+    let at = path.child("rollingUpdate");
     match text(strategy, "type") {
         "RollingUpdate" => causes.nonnegative(&at.child("partition"), &rolling["partition"]),
         "OnDelete" if rolling.is_null() => {}

@@ -70,7 +70,8 @@ fn check_parameters(parameters: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_topologies(terms: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (terms, mut seen) = (terms.as_array().map_or(&[][..], Vec::as_slice), BTreeSet::new());
+    let terms = terms.as_array().map_or(&[][..], Vec::as_slice);
+    let mut seen = BTreeSet::new();
     for (index, term) in terms.iter().enumerate() {
         let labels: BTreeMap<&str, BTreeSet<_>> = items(term, "matchLabelExpressions")
             .iter()

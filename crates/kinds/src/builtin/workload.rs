@@ -13,7 +13,9 @@ use crate::validation::pod_spec::check_template;
 
 /// Checks `spec.selector`, which may not be empty. Returns whether it is well formed.
 pub(super) fn check_selector(spec: &Value, kind: &str, path: &FieldPath, causes: &mut Causes) -> bool {
-    let (selector, at, before) = (&spec["selector"], path.child("selector"), causes.len());
+    let selector = &spec["selector"];
+    let at = path.child("selector");
+    let before = causes.len();
     label::check_selector(selector, &at, causes);
     let is_well_formed = causes.len() == before;
     if !selector.is_null() && is_empty_selector(selector) {
@@ -35,7 +37,8 @@ pub(super) fn check_selects(spec: &Value, path: &FieldPath, causes: &mut Causes)
 /// Checks the template of pods that never end. `path` is the path of the spec.
 pub(super) fn check_lasting(template: &Value, kind: &str, path: &FieldPath, causes: &mut Causes) {
     check_template(template, &path.child("template"), causes);
-    let (pod, at) = (&template["spec"], path.child("template.spec"));
+    let pod = &template["spec"];
+    let at = path.child("template.spec");
     let policy = text(pod, "restartPolicy");
     if policy != "Always" {
         causes.not_supported(&at.child("restartPolicy"), policy, &["Always"]);

@@ -220,7 +220,8 @@ impl Validator {
     /// `anyOf`, `oneOf`, `allOf` and `not`. Their branches do not ratchet.
     fn junctor(&mut self, keyword: &Keyword, nodes: &[Node], value: &Value, at: &LazyPath<'_>) {
         let before = std::mem::take(&mut self.causes);
-        let (mut valid, mut nearest) = (0, Vec::new());
+        let mut valid = 0;
+        let mut nearest = Vec::new();
         for node in nodes {
             self.check(node, value, None, at);
             let causes = std::mem::take(&mut self.causes);

@@ -14,7 +14,8 @@ const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];
 pub(crate) fn check_rule(rule: &Value, path: &FieldPath, causes: &mut Causes) {
     for (field, plural) in [("operations", "operations"), ("apiGroups", "API groups"), ("apiVersions", "API versions")]
     {
-        let (list, path) = (items(rule, field), path.child(field));
+        let list = items(rule, field);
+        let path = path.child(field);
         if list.is_empty() {
             causes.required(&path, "");
         }

@@ -34,7 +34,8 @@ pub(crate) fn check_template_metadata(template: &Value, path: &FieldPath, causes
 
 /// Checks the spec of a claim.
 pub(crate) fn check(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (modes, at) = (items(spec, "accessModes"), path.child("accessModes"));
+    let modes = items(spec, "accessModes");
+    let at = path.child("accessModes");
     if modes.is_empty() {
         causes.required(&at, "at least 1 access mode is required");
     }
@@ -74,13 +75,15 @@ fn check_storage(storage: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     for field in ["dataSource", "dataSourceRef"] {
-        let (source, path) = (&spec[field], path.child(field));
+        let source = &spec[field];
+        let path = path.child(field);
         if source.is_null() {
             continue;
         }
         causes.text(source, &path, "name").required();
         causes.text(source, &path, "kind").required();
-        let (group, kind) = (text(source, "apiGroup"), text(source, "kind"));
+        let group = text(source, "apiGroup");
+        let kind = text(source, "kind");
         if group.is_empty() && kind != "PersistentVolumeClaim" {
             let why = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
             causes.invalid(&path, kind, why);
@@ -88,7 +91,8 @@ fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         causes.text(source, &path, "apiGroup").unless_empty().format(dns_subdomain);
         causes.text(source, &path, "namespace").unless_empty().format(dns_label);
     }
-    let (old, new) = (&spec["dataSource"], &spec["dataSourceRef"]);
+    let old = &spec["dataSource"];
+    let new = &spec["dataSourceRef"];
     if old.is_null() || new.is_null() {
         return;
     }

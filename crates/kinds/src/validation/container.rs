@@ -158,7 +158,8 @@ fn check_restart_rules(rules: &[Value], list: &FieldPath, causes: &mut Causes) {
     for (index, rule) in rules.iter().enumerate() {
         let path = list.index(index);
         causes.one_of(&path.child("action"), text(rule, "action"), &["Restart", "RestartAllContainers"]);
-        let (codes, path) = (&rule["exitCodes"], path.child("exitCodes"));
+        let codes = &rule["exitCodes"];
+        let path = path.child("exitCodes");
         if codes.is_null() {
             causes.required(&path, "must be specified");
             continue;
@@ -174,7 +175,8 @@ fn check_restart_rules(rules: &[Value], list: &FieldPath, causes: &mut Causes) {
 fn check_resize_policy(policies: &[Value], pod: &PodContext, path: &FieldPath, causes: &mut Causes) {
     let mut names = BTreeSet::new();
     for (index, policy) in policies.iter().enumerate() {
-        let (name, restart) = (text(policy, "resourceName"), text(policy, "restartPolicy"));
+        let name = text(policy, "resourceName");
+        let restart = text(policy, "restartPolicy");
         if !names.insert(name) {
             causes.duplicate(&path.index(index), name);
         }
@@ -251,7 +253,8 @@ fn check_value_from(variable: &Value, path: &FieldPath, causes: &mut Causes) {
     let mut count = 0;
     for source in SOURCES.into_iter().filter(|source| !from[*source].is_null()) {
         count += 1;
-        let (reference, path) = (&from[source], path.child(source));
+        let reference = &from[source];
+        let path = path.child(source);
         match source {
             "fieldRef" => check_field_ref(reference, &FIELDS, &path, causes),
             "resourceFieldRef" => check_resource_ref(reference, &path, causes),
@@ -300,7 +303,8 @@ fn check_mounts(container: &Value, pod: &PodContext, list: &FieldPath, causes: &
     let mut targets = BTreeSet::new();
     for (index, mount) in items(container, "volumeMounts").iter().enumerate() {
         let path = list.index(index);
-        let (name, target) = (text(mount, "name"), text(mount, "mountPath"));
+        let name = text(mount, "name");
+        let target = text(mount, "mountPath");
         causes.text(mount, &path, "name").required();
         if !pod.volumes.contains(name) {
             causes.not_found(&path.child("name"), name);
@@ -309,7 +313,8 @@ fn check_mounts(container: &Value, pod: &PodContext, list: &FieldPath, causes: &
         if !targets.insert(target) {
             causes.invalid(&path.child("mountPath"), target, "must be unique");
         }
-        let (sub, expression) = (text(mount, "subPath"), text(mount, "subPathExpr"));
+        let sub = text(mount, "subPath");
+        let expression = text(mount, "subPathExpr");
         check_descending_path(sub, &list.child("subPath"), causes);
         if !expression.is_empty() && !sub.is_empty() {
             let why = "subPathExpr and subPath are mutually exclusive";

@@ -28,8 +28,9 @@ pub(crate) fn check_selector(selector: &Value, path: &FieldPath, causes: &mut Ca
 
 /// Checks one of `matchExpressions`. `comparisons` are the further operators of a node selector.
 pub(super) fn check_requirement(requirement: &Value, comparisons: &[&str], path: &FieldPath, causes: &mut Causes) {
-    let (key, operator, values) =
-        (text(requirement, "key"), text(requirement, "operator"), items(requirement, "values"));
+    let key = text(requirement, "key");
+    let operator = text(requirement, "operator");
+    let values = items(requirement, "values");
     match operator {
         "In" | "NotIn" if values.is_empty() => {
             causes.required(&path.child("values"), "must be specified when `operator` is 'In' or 'NotIn'");

@@ -38,7 +38,8 @@ pub enum Finalizers {
 
 /// Validates the metadata of a new object, after name generation.
 pub fn check_new(object: &Value, scope: Scope, rule: NameRule, finalizers: Finalizers) -> Vec<Cause> {
-    let (meta, path) = (&object["metadata"], FieldPath::new("metadata"));
+    let meta = &object["metadata"];
+    let path = FieldPath::new("metadata");
     let text = |field: &str| meta[field].as_str().unwrap_or_default();
     let mut causes = Causes::new();
     let generate_name = text("generateName");
@@ -51,7 +52,8 @@ pub fn check_new(object: &Value, scope: Scope, rule: NameRule, finalizers: Final
     } else {
         causes.invalid_each(&path.child("name"), name, rule.check(name, Prefix::No));
     }
-    let (namespace, at) = (text("namespace"), path.child("namespace"));
+    let namespace = text("namespace");
+    let at = path.child("namespace");
     match scope {
         Scope::Namespaced if namespace.is_empty() => causes.required(&at, ""),
         Scope::Namespaced => causes.invalid_each(&at, namespace, dns_label(namespace)),
@@ -64,7 +66,9 @@ pub fn check_new(object: &Value, scope: Scope, rule: NameRule, finalizers: Final
 
 /// Validates the metadata of an update. An absent `resourceVersion` is the caller's to judge.
 pub fn check_update(new: &Value, old: &Value, finalizers: Finalizers) -> Vec<Cause> {
-    let (meta, was, path) = (&new["metadata"], &old["metadata"], FieldPath::new("metadata"));
+    let meta = &new["metadata"];
+    let was = &old["metadata"];
+    let path = FieldPath::new("metadata");
     let mut causes = Causes::new();
     if !was["deletionTimestamp"].is_null() {
         check_no_new_finalizers(&meta["finalizers"], &was["finalizers"], &path.child("finalizers"), &mut causes);

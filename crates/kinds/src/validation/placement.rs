@@ -18,8 +18,10 @@ const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes: &mut Causes) {
     for (index, toleration) in tolerations.iter().enumerate() {
         let path = path.index(index);
-        let (key, operator) = (text(toleration, "key"), text(toleration, "operator"));
-        let (value, effect) = (text(toleration, "value"), text(toleration, "effect"));
+        let key = text(toleration, "key");
+        let operator = text(toleration, "operator");
+        let value = text(toleration, "value");
+        let effect = text(toleration, "effect");
         if key.is_empty() && operator != "Exists" {
             let why = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
             causes.invalid(&path.child("operator"), operator, why);
@@ -53,7 +55,9 @@ pub(crate) fn check_taints(taints: &[Value], path: &FieldPath, causes: &mut Caus
     let mut seen = BTreeSet::new();
     for (index, taint) in taints.iter().enumerate() {
         let path = path.index(index);
-        let (key, value, effect) = (text(taint, "key"), text(taint, "value"), text(taint, "effect"));
+        let key = text(taint, "key");
+        let value = text(taint, "value");
+        let effect = text(taint, "effect");
         causes.invalid_each(&path.child("key"), key, qualified_name(key));
         let wrong = label_value(value);
         if !wrong.is_empty() {
@@ -71,7 +75,8 @@ pub(crate) fn check_taints(taints: &[Value], path: &FieldPath, causes: &mut Caus
 pub(crate) fn check_affinity(affinity: &Value, path: &FieldPath, causes: &mut Causes) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
-    let (node, at) = (&affinity["nodeAffinity"], path.child("nodeAffinity"));
+    let node = &affinity["nodeAffinity"];
+    let at = path.child("nodeAffinity");
     if !node[REQUIRED].is_null() {
         check_node_selector(&node[REQUIRED], &at.child(REQUIRED), causes);
     }
@@ -99,7 +104,8 @@ fn check_weight(term: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 pub(crate) fn check_node_selector(selector: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (terms, path) = (items(selector, "nodeSelectorTerms"), path.child("nodeSelectorTerms"));
+    let terms = items(selector, "nodeSelectorTerms");
+    let path = path.child("nodeSelectorTerms");
     if terms.is_empty() {
         causes.required(&path, "must have at least one node selector term");
     }
@@ -113,7 +119,8 @@ fn check_node_term(term: &Value, path: &FieldPath, causes: &mut Causes) {
         check_requirement(requirement, &["Gt", "Lt"], &at, causes);
     }
     for (requirement, path) in path.items(term, "matchFields") {
-        let (operator, key) = (text(requirement, "operator"), text(requirement, "key"));
+        let operator = text(requirement, "operator");
+        let key = text(requirement, "key");
         if !matches!(operator, "In" | "NotIn") {
             causes.invalid(&path.child("operator"), operator, "not a valid selector operator");
         } else if items(requirement, "values").len() != 1 {
@@ -132,7 +139,8 @@ fn check_pod_term(term: &Value, path: &FieldPath, causes: &mut Causes) {
     for name in items(term, "namespaces").iter().filter_map(Value::as_str) {
         causes.invalid_each(&path.child("namespace"), name, dns_label(name));
     }
-    let (key, at) = (text(term, "topologyKey"), path.child("topologyKey"));
+    let key = text(term, "topologyKey");
+    let at = path.child("topologyKey");
     if key.is_empty() {
         causes.required(&at, "can not be empty");
     }
@@ -143,7 +151,8 @@ fn check_pod_term(term: &Value, path: &FieldPath, causes: &mut Causes) {
 pub(crate) fn check_spread(constraints: &[Value], path: &FieldPath, causes: &mut Causes) {
     for (index, constraint) in constraints.iter().enumerate() {
         let path = path.index(index);
-        let (key, action) = (text(constraint, "topologyKey"), text(constraint, "whenUnsatisfiable"));
+        let key = text(constraint, "topologyKey");
+        let action = text(constraint, "whenUnsatisfiable");
         check_positive(constraint["maxSkew"].as_i64().unwrap_or(0), &path.child("maxSkew"), causes);
         if key.is_empty() {
             causes.required(&path.child("topologyKey"), "can not be empty");
@@ -245,7 +254,8 @@ fn check_seccomp(profile: &Value, path: &FieldPath, causes: &mut Causes) {
     if profile.is_null() {
         return;
     }
-    let (kind, at) = (text(profile, "type"), path.child("type"));
+    let kind = text(profile, "type");
+    let at = path.child("type");
     match kind {
         "" => causes.required(&at, "type is required when seccompProfile is set"),
         "Localhost" | "RuntimeDefault" | "Unconfined" => {}

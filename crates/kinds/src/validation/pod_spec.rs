@@ -26,7 +26,8 @@ pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Ca
     check_labels(&meta["labels"], &path.child("labels"), causes);
     check_annotations(&meta["annotations"], &path.child("annotations"), causes);
     check_own_annotations(&meta["annotations"], &path.child("annotations"), causes);
-    let (spec, path) = (&template["spec"], path.child("spec"));
+    let spec = &template["spec"];
+    let path = path.child("spec");
     check(spec, Owner::Template, &path, causes);
     if !items(spec, "ephemeralContainers").is_empty() {
         causes.forbidden(&path.child("ephemeralContainers"), "ephemeral containers not allowed in pod template");
@@ -54,7 +55,8 @@ pub(crate) fn check(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: &m
     let pod_name = if let Owner::Pod(name) = owner { name } else { "" };
     let volumes = volume::check_volumes(items(spec, "volumes"), pod_name, &path.child("volumes"), causes);
     let pod = PodContext { volumes, grace, never_restarts: spec["restartPolicy"] == "Never" };
-    let (containers, init) = (items(spec, "containers"), items(spec, "initContainers"));
+    let containers = items(spec, "containers");
+    let init = items(spec, "initContainers");
     check_containers(containers, &pod, &path.child("containers"), causes);
     check_init_containers(init, containers, &pod, &path.child("initContainers"), causes);
     if !spec["resources"].is_null() {
@@ -102,7 +104,8 @@ fn check_host_network(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: 
 fn check_dns_config(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     const NAMESERVERS_MAX: usize = 3;
     const SEARCHES_MAX: usize = 32;
-    let (config, path) = (&spec["dnsConfig"], path.child("dnsConfig"));
+    let config = &spec["dnsConfig"];
+    let path = path.child("dnsConfig");
     let servers = items(config, "nameservers");
     if text(spec, "dnsPolicy") == "None" {
         if config.is_null() {
@@ -149,7 +152,8 @@ fn check_gates(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     let gates = items(spec, "schedulingGates");
     for (index, gate) in gates.iter().enumerate() {
-        let (name, at) = (text(gate, "name"), path.child("schedulingGates").index(index));
+        let name = text(gate, "name");
+        let at = path.child("schedulingGates").index(index);
         causes.invalid_each(&at, name, qualified_name(name));
         if gates[..index].iter().any(|other| text(other, "name") == name) {
             causes.duplicate(&at, name);

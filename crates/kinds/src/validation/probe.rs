@@ -54,7 +54,8 @@ fn check_handler(handler: &Value, grace: Option<i64>, path: &FieldPath, causes: 
     let mut given =
         ["exec", "httpGet", "tcpSocket", "grpc", "sleep"].into_iter().filter(|kind| !handler[kind].is_null());
     let Some(kind) = given.next() else { return causes.required(path, "must specify a handler type") };
-    let (action, at) = (&handler[kind], path.child(kind));
+    let action = &handler[kind];
+    let at = path.child(kind);
     match kind {
         "exec" if items(action, "command").is_empty() => causes.required(&at.child("command"), ""),
         "exec" => {}

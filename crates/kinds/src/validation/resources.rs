@@ -12,7 +12,8 @@ use super::name::qualified_name;
 
 /// Checks `resources` of a container: limits first, then requests, as Kubernetes does.
 pub(crate) fn check(resources: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (limits, requests) = (path.child("limits"), path.child("requests"));
+    let limits = path.child("limits");
+    let requests = path.child("requests");
     for (name, amount) in entries(resources, "limits") {
         check_entry(name, amount, &limits.key(name), causes);
     }

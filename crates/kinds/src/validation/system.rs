@@ -14,7 +14,8 @@ const NOT_WINDOWS: &str = "cannot be set for a windows pod";
 pub(crate) fn check_sysctls(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let sysctls = items(&spec["securityContext"], "sysctls");
     for (index, sysctl) in sysctls.iter().enumerate() {
-        let (name, at) = (text(sysctl, "name"), path.index(index).child("name"));
+        let name = text(sysctl, "name");
+        let at = path.index(index).child("name");
         if name.is_empty() {
             causes.required(&at, "");
         } else if !is_sysctl(name) {

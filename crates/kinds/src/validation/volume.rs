@@ -55,7 +55,8 @@ pub(crate) fn check_volumes(volumes: &[Value], pod: &str, path: &FieldPath, caus
         volumes.iter().filter(made).map(|volume| format!("{pod}-{}", text(volume, "name"))).collect();
     for (index, volume) in volumes.iter().enumerate() {
         let path = path.index(index);
-        let (name, at) = (text(volume, "name"), path.child("name"));
+        let name = text(volume, "name");
+        let at = path.child("name");
         let mut wrong = Causes::new();
         check_source(volume, &SOURCES, &path, &mut wrong);
         if !pod.is_empty() && !name.is_empty() && made(&volume) {
@@ -202,14 +203,16 @@ fn check_projection(
             }
         }
         "serviceAccountToken" => {
-            let (seconds, at) = (source["expirationSeconds"].as_i64().unwrap_or(0), path.child("expirationSeconds"));
+            let seconds = source["expirationSeconds"].as_i64().unwrap_or(0);
+            let at = path.child("expirationSeconds");
             if seconds < 600 {
                 causes.invalid(&at, seconds, "may not specify a duration less than 10 minutes");
             }
             if seconds > 1 << 32 {
                 causes.invalid(&at, seconds, "may not specify a duration larger than 2^32 seconds");
             }
-            let (target, at) = (text(source, "path"), volume.child("path"));
+            let target = text(source, "path");
+            let at = volume.child("path");
             if target.is_empty() {
                 causes.required(&at, "");
             } else {
@@ -231,7 +234,8 @@ fn check_downward_file(file: &Value, path: &FieldPath, causes: &mut Causes) {
         ["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
     causes.text(file, path, "path").required();
     check_local_path(text(file, "path"), &path.child("path"), causes);
-    let (field, resource) = (&file["fieldRef"], &file["resourceFieldRef"]);
+    let field = &file["fieldRef"];
+    let resource = &file["resourceFieldRef"];
     if !field.is_null() {
         check_field_ref(field, &FIELDS, &path.child("fieldRef"), causes);
         if !resource.is_null() {

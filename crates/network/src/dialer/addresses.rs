@@ -132,7 +132,8 @@ mod tests {
 
     #[test]
     fn an_address_is_a_nodes_until_its_last_node_moves_or_goes() {
-        let (mut store, addresses) = (Store::new(StoreOptions::default()), Addresses::default());
+        let mut store = Store::new(StoreOptions::default());
+        let addresses = Addresses::default();
         let mut after = |write: Write| {
             let transaction = Transaction { writes: vec![write], ..Transaction::default() };
             store.apply(1, &Entry { time: Timestamp::EPOCH, transactions: vec![transaction] }).remove(0).unwrap();

@@ -47,7 +47,9 @@ impl Endpoint {
 
     /// Its port in the pod that is behind it.
     pub(super) fn in_pod(&self, node: &str, pod: &Uid, protocol: Protocol) -> PodPort {
-        let (node, pod, port) = (node.to_owned(), pod.clone(), self.port);
+        let node = node.to_owned();
+        let pod = pod.clone();
+        let port = self.port;
         PodPort { node, pod, port, protocol, while_ending: self.while_ending, from: None }
     }
 }

@@ -41,7 +41,8 @@ pub fn datagrams_from_pod<'a>(
         }
         let end = End::Pod(from.clone());
         let service = |service, via| {
-            let (from, peer) = (end.clone(), from.to_string());
+            let peer = from.to_string();
+            let from = end.clone();
             Meant::Service(ServicePort { service, port: to.port(), protocol: Protocol::Udp, peer, via, from })
         };
         let meant = match endpoints::service_at(&view, to.ip()) {

@@ -44,7 +44,8 @@ enum Step {
 impl ServiceStream {
     /// Wraps a connection to the first endpoint, with a way to dial the next ones.
     pub(super) fn new(stream: ByteStream, redial: Redial) -> Self {
-        let (kept, waiting) = (Some(Vec::new()), Vec::new());
+        let kept = Some(Vec::new());
+        let waiting = Vec::new();
         Self { stream, step: Step::Connected, redial, kept, closed: false, handovers: 0, waiting }
     }
 

@@ -26,7 +26,8 @@ pub fn dial_from_host<'a>(
     to: &'a Destination,
 ) -> BoxFuture<'a, Result<ByteStream, OpenError>> {
     Box::pin(async move {
-        let (view, port) = (plane.view(), to.port);
+        let view = plane.view();
+        let port = to.port;
         let service = |service| {
             let peer = format!("host {}", plane.node);
             Meant::Service(ServicePort {

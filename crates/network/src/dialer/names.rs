@@ -45,7 +45,8 @@ fn hosts(pod: &Value, name: &str) -> Option<IpAddr> {
             return alias["ip"].as_str()?.parse().ok();
         }
     }
-    let (spec, metadata) = (&pod["spec"], &pod["metadata"]);
+    let spec = &pod["spec"];
+    let metadata = &pod["metadata"];
     let text = |value: &'_ Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     let own = if let Some(hostname) = text(&spec["hostnameOverride"]) {
         vec![hostname]

@@ -134,7 +134,8 @@ pub(crate) fn check(view: &View, from: &End, to: &End, port: u16, protocol: Prot
         check_is_known(view, from, "egress")?;
         check_is_known(view, to, "ingress")?;
     }
-    let (source, target) = (seen(view, from), seen(view, to));
+    let source = seen(view, from);
+    let target = seen(view, to);
     let asked = Asked { view, target: target.as_ref(), port, protocol };
     if let Some(source) = &source {
         let other =
@@ -286,7 +287,8 @@ pub(crate) type Except = (String, Vec<String>);
 pub(crate) fn openings(view: &View, pod: &Arc<Object>, direction: &str) -> Option<Vec<Opening>> {
     let value = view.decode::<Value>(pod)?;
     let own = Seen { object: pod, value };
-    let (mut openings, mut any) = (Vec::new(), false);
+    let mut openings = Vec::new();
+    let mut any = false;
     for (key, policy) in policies(view, pod, direction) {
         any = true;
         let rules = if direction == "ingress" { &policy.spec.ingress } else { &policy.spec.egress };
@@ -325,7 +327,8 @@ fn open(view: &View, rule: &Rule, namespace: &str, target: Option<&Seen<'_>>, op
                 numbers.extend(target.port(name, protocol).map(|port| (protocol, port, port)));
             }
             (Some(Value::String(name)), None) => openings.extend(pods.iter().filter_map(|pod| {
-                let (address, port) = (address(pod)?, pod.port(name, protocol)?);
+                let address = address(pod)?;
+                let port = pod.port(name, protocol)?;
                 let peers = Some((BTreeSet::from([address]), Vec::new()));
                 Some(Opening { peers, ports: Some(vec![(protocol, port, port)]) })
             })),

@@ -48,13 +48,15 @@ impl Turns {
     /// The endpoints that a connection may be tried at.
     pub(super) fn candidates(&self, view: &View, to: &ServicePort) -> Result<Candidates, Unroutable> {
         let lock = || self.known.lock().expect("nothing panics while it holds the lock");
-        let (key, known) = ((to.service.clone(), to.port, to.protocol), lock());
+        let key = (to.service.clone(), to.port, to.protocol);
+        let known = lock();
         let ways = known.ports.get(&key).filter(|_| known.revision == view.revision());
         if let Some((_, candidates)) = ways.into_iter().flatten().find(|(via, _)| *via == to.via) {
             return Ok(candidates.clone());
         }
         drop(known);
-        let (candidates, mut known) = (endpoints::candidates(view, to)?, lock());
+        let candidates = endpoints::candidates(view, to)?;
+        let mut known = lock();
         if known.revision != view.revision() || known.endpoints >= KNOWN_MAX {
             *known = Known { revision: view.revision(), ..Known::default() };
         }

@@ -98,7 +98,8 @@ pub(crate) async fn serve_datagrams(plane: Arc<DataPlane>, socket: Arc<UdpSocket
             Answered::Never => {}
             Answered::Asks(asks) => {
                 let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-                let (plane, socket) = (Arc::clone(&plane), Arc::clone(&socket));
+                let plane = Arc::clone(&plane);
+                let socket = Arc::clone(&socket);
                 tokio::spawn(async move {
                     if let Some(reply) = asks.answer(&plane).await {
                         let _ = socket.send_to(&reply, client).await;
@@ -112,7 +113,8 @@ pub(crate) async fn serve_datagrams(plane: Arc<DataPlane>, socket: Arc<UdpSocket
 
 async fn serve_connections(plane: Arc<DataPlane>, listener: TcpListener, closed: CancellationToken) {
     let serve = |stream, _| {
-        let (plane, closed) = (Arc::clone(&plane), closed.clone());
+        let plane = Arc::clone(&plane);
+        let closed = closed.clone();
         async move { _ = closed.run_until_cancelled(serve_stream(&plane, stream)).await }
     };
     accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;

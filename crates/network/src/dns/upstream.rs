@@ -61,7 +61,8 @@ impl Upstream {
     }
 
     fn resolver(&self) -> Option<TokioResolver> {
-        let (mut current, now) = (self.current.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
         if current.as_ref().is_none_or(|current| now.duration_since(current.read_at) >= READ_AGAIN_AFTER) {
             let is_own = |address| self.own.contains(address);
             let given = || self.given.iter().copied().map(server).collect();
@@ -195,7 +196,8 @@ mod tests {
         assert_eq!(upstream.ask(&known, RecordType::A).await.answers.len(), 1);
         let hanging: Vec<_> = (0..QUESTIONS_MAX)
             .map(|number| {
-                let (upstream, silent) = (Arc::clone(&upstream), name(&format!("silent-{number}.example.")));
+                let upstream = Arc::clone(&upstream);
+                let silent = name(&format!("silent-{number}.example."));
                 tokio::spawn(async move { upstream.ask(&silent, RecordType::A).await })
             })
             .collect();

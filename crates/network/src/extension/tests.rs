@@ -46,7 +46,9 @@ impl crate::Pods for NoPods {
 /// It answers with the number of the connection and the headers about the user.
 async fn serve(name: &str, year: i32, is_self_signed: bool) -> Server {
     let key = || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-    let (mut params, own_key, ca_key) = (CertificateParams::new([name.to_owned()]).unwrap(), key(), key());
+    let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+    let own_key = key();
+    let ca_key = key();
     params.not_after = rcgen::date_time_ymd(year, 1, 1);
     let mut authority = params.clone();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -94,8 +96,8 @@ async fn fetch(client: &Client, server: &Server, path: &str, bytes_max: usize) -
 async fn a_server_needs_a_valid_certificate_for_its_name_from_the_bundle() {
     let client = Client::default();
     for is_self_signed in [false, true] {
-        let (good, other) =
-            (serve("127.0.0.1", 3000, is_self_signed).await, serve("other", 3000, is_self_signed).await);
+        let good = serve("127.0.0.1", 3000, is_self_signed).await;
+        let other = serve("other", 3000, is_self_signed).await;
         assert_eq!(fetch(&client, &good, "/", 9).await, "1");
         assert_eq!(fetch(&client, &Server { ca_bundle: None, ..other.clone() }, "/", 9).await, "1");
         for (server, why) in [
@@ -113,7 +115,8 @@ async fn a_server_needs_a_valid_certificate_for_its_name_from_the_bundle() {
 
 #[tokio::test]
 async fn a_connection_is_used_again_until_the_server_closes_it_and_an_answer_is_bounded() {
-    let (client, server) = (Client::default(), serve("127.0.0.1", 3000, false).await);
+    let client = Client::default();
+    let server = serve("127.0.0.1", 3000, false).await;
     for (path, connection) in [("/", "1"), ("/close", "1"), ("/", "2")] {
         assert_eq!(fetch(&client, &server, path, 9).await, connection);
     }
@@ -122,7 +125,8 @@ async fn a_connection_is_used_again_until_the_server_closes_it_and_an_answer_is_
 
 #[tokio::test]
 async fn an_aggregated_server_hears_the_user_from_the_proxy_alone_and_may_not_redirect() {
-    let (client, server) = (Client::default(), serve("127.0.0.1", 3000, false).await);
+    let client = Client::default();
+    let server = serve("127.0.0.1", 3000, false).await;
     let extra = [("a.io/b".to_owned(), vec!["c".to_owned()])].into();
     let user = UserInfo { name: "jane".into(), groups: vec!["team".into()], extra, ..UserInfo::default() };
     let ask = async |path: &str| {

@@ -59,7 +59,8 @@ async fn call(
 
 #[tokio::test]
 async fn a_pod_trusts_the_clusters_authority_and_those_that_it_names() {
-    let (own, other) = (authority(), authority());
+    let own = authority();
+    let other = authority();
     let with = |kind, name, authority: &Authority| holding(kind, "shop", name, &[("ca.crt", authority.pem())]);
     let objects =
         [with("ConfigMap", CLUSTER_AUTHORITY, &own), with("ConfigMap", "a", &other), with("Secret", "b", &other)];

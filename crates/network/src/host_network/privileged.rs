@@ -89,7 +89,8 @@ impl Work {
             Order::Translate { own, to, client } => self.tracking(|it| it.translate(own, to, client)).map(nothing),
             Order::AddQueueRules => tools::add_queue_rules().await.map(nothing),
             Order::RelayQueue(port) => {
-                let (queue, stream) = (Queue::bind()?, TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?);
+                let queue = Queue::bind()?;
+                let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
                 let source = stream.local_addr()?;
                 tokio::spawn(relay(queue, stream));
                 Ok(source.to_string())
@@ -307,7 +308,8 @@ pub async fn help(input: impl AsyncRead + Unpin, mut output: impl AsyncWrite + U
     let mut input = BufReader::new(input);
     let mut terminated = signal(SignalKind::terminate())?;
     send(&mut output, &Environment::here()).await?;
-    let (work, mut made) = (Work::default(), Made::default());
+    let work = Work::default();
+    let mut made = Made::default();
     let ended = loop {
         let order = tokio::select! {
             received = timeout(SILENCE_MAX, receive(&mut input)) => received.unwrap_or(Ok(None)),
@@ -453,7 +455,8 @@ mod tests {
         assert_eq!(receive::<Environment>(&mut stream).await.unwrap(), Some(Environment::here()));
         let (orders, asked) = mpsc::channel(1);
         let asking = tokio::spawn(ask(stream, asked));
-        let (client, redirected_to) = ("192.0.2.1:1".parse().unwrap(), "192.0.2.2:2".parse().unwrap());
+        let client = "192.0.2.1:1".parse().unwrap();
+        let redirected_to = "192.0.2.2:2".parse().unwrap();
         for _ in 0..2 {
             let (answer, answered) = oneshot::channel();
             orders.send((Order::OriginalDestination { client, redirected_to }, answer)).await.unwrap();

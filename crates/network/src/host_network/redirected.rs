@@ -68,7 +68,8 @@ impl Handshakes {
         }
         stream.set_nodelay(true)?;
         Ok(tokio::spawn(async move {
-            let ((input, mut output), (verdicts, mut decided)) = (stream.split(), mpsc::channel(HANDSHAKES_MAX));
+            let (input, mut output) = stream.split();
+            let (verdicts, mut decided) = mpsc::channel(HANDSHAKES_MAX);
             let reading = async {
                 let mut input = BufReader::new(input);
                 while let Ok(Some(syn)) = privileged::receive::<Syn>(&mut input).await {
@@ -111,7 +112,8 @@ impl Handshakes {
     }
 
     async fn decide(self: Arc<Self>, plane: Arc<DataPlane>, syn: Syn, verdicts: mpsc::Sender<(u32, Verdict)>) {
-        let (ends, taken) = ((syn.from, syn.to), CancellationToken::new());
+        let ends = (syn.from, syn.to);
+        let taken = CancellationToken::new();
         let Some(backend) = dial(&plane, syn.from.ip(), syn.to).await else {
             self.backends().remove(&ends);
             let _ = verdicts.send((syn.id, Verdict::Refuse)).await;
@@ -164,7 +166,9 @@ impl Sockets {
         closed: CancellationToken,
     ) {
         let serve = |stream, from| {
-            let (plane, handshakes, closed) = (Arc::clone(&plane), Arc::clone(&handshakes), closed.clone());
+            let plane = Arc::clone(&plane);
+            let handshakes = Arc::clone(&handshakes);
+            let closed = closed.clone();
             async move { _ = closed.run_until_cancelled(join(&plane, &handshakes, stream, from)).await }
         };
         let connections = accept::connections(&self.connections, CONNECTIONS_MAX, &closed, serve);
@@ -222,7 +226,8 @@ async fn join(plane: &Arc<DataPlane>, handshakes: &Handshakes, client: accept::C
 pub(super) fn know(plane: &Arc<DataPlane>, to: SocketAddr, closed: &CancellationToken) -> io::Result<u16> {
     let socket = Arc::new(datagram_socket()?);
     let port = socket.local_addr()?.port();
-    let (plane, closed) = (Arc::clone(plane), closed.clone());
+    let plane = Arc::clone(plane);
+    let closed = closed.clone();
     if is_dns(&plane, to) {
         tokio::spawn(dns::serve_datagrams(plane, socket, closed));
     } else {
@@ -241,7 +246,8 @@ async fn take(plane: Arc<DataPlane>, socket: Arc<UdpSocket>, to: SocketAddr, clo
             () = closed.cancelled() => return,
         };
         let Ok((length, from)) = received else { continue };
-        let (datagram, ends) = (Bytes::copy_from_slice(&buffer[..length]), (from, to));
+        let datagram = Bytes::copy_from_slice(&buffer[..length]);
+        let ends = (from, to);
         // The port is open to others, too; only the host and its containers are led here.
         let end = dialer::end_at(&plane, &plane.view(), from.ip());
         if matches!(end, dialer::End::Address(_)) || flows.pass(&ends, &datagram) {
@@ -266,7 +272,8 @@ fn is_dns(plane: &DataPlane, to: SocketAddr) -> bool {
 }
 
 async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, privileged: &Privileged, closed: &CancellationToken) {
-    let (flows, questions) = (Flows::default(), Arc::new(Semaphore::new(QUESTIONS_MAX)));
+    let flows = Flows::default();
+    let questions = Arc::new(Semaphore::new(QUESTIONS_MAX));
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
         let received = tokio::select! {
@@ -282,7 +289,8 @@ async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, privileged: &P
                 continue;
             }
         };
-        let (from, datagram) = (SocketAddr::V4(from), Bytes::copy_from_slice(&buffer[..length]));
+        let from = SocketAddr::V4(from);
+        let datagram = Bytes::copy_from_slice(&buffer[..length]);
         if !plane.is_in_cluster(to.ip()) || flows.pass(&(from, to), &datagram) {
             continue;
         }
@@ -298,7 +306,8 @@ async fn receive(plane: &Arc<DataPlane>, socket: &Arc<UdpSocket>, privileged: &P
             });
             continue;
         }
-        let (ends, to) = ((from, to), dialer::meant(plane, from.ip(), to, Protocol::Udp));
+        let ends = (from, to);
+        let to = dialer::meant(plane, from.ip(), to, Protocol::Udp);
         flows.begin(plane, Flow { ends, to, socket: reply }, datagram, closed);
     }
 }

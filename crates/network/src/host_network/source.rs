@@ -62,7 +62,8 @@ impl SourceNat {
             return Err(io::ErrorKind::TimedOut.into());
         }
         let port = Port(self.state().free.pop_front().ok_or(io::ErrorKind::AddrInUse)?, Arc::clone(&self));
-        let (socket, own) = (TcpSocket::new_v4()?, SocketAddrV4::new(self.gateway, port.0));
+        let socket = TcpSocket::new_v4()?;
+        let own = SocketAddrV4::new(self.gateway, port.0);
         socket.set_reuseaddr(true)?;
         socket.set_nodelay(true)?;
         socket.bind(own.into())?;

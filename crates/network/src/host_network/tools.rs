@@ -81,7 +81,8 @@ pub(super) async fn add_queue_rules() -> io::Result<()> {
 }
 
 async fn queue_rule(verb: &str, chain: &str) -> io::Result<String> {
-    let (mark, number) = (queue::QUEUED, queue::NUMBER);
+    let mark = queue::QUEUED;
+    let number = queue::NUMBER;
     let rule = format!("-t mangle {verb} {chain} -m mark --mark {mark} -j NFQUEUE --queue-num {number} --queue-bypass");
     let words: Vec<&str> = rule.split(' ').collect();
     run("iptables-nft", &words, None).await
@@ -165,7 +166,8 @@ mod tests {
     #[test]
     fn a_route_of_somebody_elses_into_the_cluster_is_seen() {
         let range = |text: &str| Range::parse(text).unwrap();
-        let (ranges, bridges) = ([range("10.42.0.0/16"), range("10.43.0.0/16")], [range("10.42.1.0/25")]);
+        let ranges = [range("10.42.0.0/16"), range("10.43.0.0/16")];
+        let bridges = [range("10.42.1.0/25")];
         let foreign = |routes: &[Value]| foreign_route(routes, &ranges, &bridges);
         let usual = [
             json!({"dst": "default", "dev": "eth0"}),

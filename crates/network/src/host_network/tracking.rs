@@ -88,7 +88,8 @@ mod tests {
 
     /// An answer of the kernel: 10.42.0.2 asked 10.42.1.5:9053.
     fn entry() -> Vec<u8> {
-        let (from, to) = ("10.42.0.2:40000".parse().unwrap(), "10.42.1.5:9053".parse().unwrap());
+        let from = "10.42.0.2:40000".parse().unwrap();
+        let to = "10.42.1.5:9053".parse().unwrap();
         request(CONNTRACK_NEW, 0, 0, &[attribute(3, &[0, 0, 1, 0x8a]), tuple(TUPLE_ORIGINAL, UDP, from, to)])
     }
 
@@ -109,7 +110,8 @@ mod tests {
     fn a_datagram_that_nobody_redirected_is_not_found() {
         // Without the privilege it is refused, with it there is no such entry.
         let tracking = Tracking::open().unwrap();
-        let (client, own) = ("192.0.2.1:1".parse().unwrap(), "192.0.2.2:2".parse().unwrap());
+        let client = "192.0.2.1:1".parse().unwrap();
+        let own = "192.0.2.2:2".parse().unwrap();
         assert!(tracking.original_destination(client, own).is_err());
     }
 }

@@ -91,10 +91,13 @@ pub(crate) struct Options {
 impl Options {
     /// Reads the annotations. Also returns the reason and the message of each Event.
     pub(super) fn of(annotations: &BTreeMap<String, String>, has_tls: bool) -> (Self, Vec<(&'static str, String)>) {
-        let (mut options, mut faults) = (Self::default(), Vec::new());
-        let (mut protecting, mut ignored) = (Vec::new(), Vec::new());
+        let mut options = Self::default();
+        let mut faults = Vec::new();
+        let mut protecting = Vec::new();
+        let mut ignored = Vec::new();
         for (key, value) in annotations {
-            let (lower, value) = (key.to_lowercase(), value.trim());
+            let lower = key.to_lowercase();
+            let value = value.trim();
             let Some((prefix, name)) = lower.split_once('/') else { continue };
             let is = |word: &str| value.eq_ignore_ascii_case(word);
             let has = |words: &[&str]| words.iter().any(|word| name.contains(word));

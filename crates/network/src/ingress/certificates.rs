@@ -73,7 +73,8 @@ impl Certificates {
     }
 
     fn of(&self, host: &str) -> Option<Arc<CertifiedKey>> {
-        let (host, state) = (host.to_lowercase(), self.state.read().expect("nothing panics while it holds the lock"));
+        let host = host.to_lowercase();
+        let state = self.state.read().expect("nothing panics while it holds the lock");
         let wildcard = || host.split_once('.').and_then(|(_, rest)| state.hosts.get(&format!("*.{rest}")));
         state.hosts.get(&host).or_else(wildcard).cloned()
     }
@@ -111,7 +112,8 @@ mod tests {
         routes.secrets.insert("*.shop.example".into(), key("good"));
         routes.secrets.insert("bad.example".into(), key("bad"));
         routes.secrets.insert("gone.example".into(), key("gone"));
-        let (provider, der) = (provider(), PrivateKeyDer::try_from(private.serialize_der()).unwrap());
+        let provider = provider();
+        let der = PrivateKeyDer::try_from(private.serialize_der()).unwrap();
         let default = CertifiedKey::from_der(vec![made.der().clone()], der, &provider).unwrap();
         let certificates = Certificates::new(IngressTls { provider, default });
         let wrong = certificates.follow(&view, &routes);

@@ -41,7 +41,9 @@ pub(super) async fn serve(
 ) {
     let Ok(own) = listener.local_addr() else { return };
     let serve = |stream, from| {
-        let (shared, acceptor, closed) = (Arc::clone(&shared), acceptor.clone(), closed.clone());
+        let shared = Arc::clone(&shared);
+        let acceptor = acceptor.clone();
+        let closed = closed.clone();
         async move { connection(&shared, stream, from, own.port(), acceptor, &closed).await }
     };
     accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
@@ -76,7 +78,8 @@ async fn requests(
     // They also end when the connection loses its place, which drops this future.
     let _ends_switched = switched.closed.clone().drop_guard();
     let service = service_fn(|request: http::Request<Incoming>| {
-        let (shared, switched) = (Arc::clone(shared), switched.clone());
+        let shared = Arc::clone(shared);
+        let switched = switched.clone();
         discard_unread(request, move |request| async move {
             let routes = shared.routes();
             let request = request.map(|body| Box::pin(Ending::new(body).map_err(Into::into)) as HttpBody);

@@ -9,7 +9,8 @@ use percent_encoding::percent_decode_str;
 /// `None` if a backend could still find a dot segment in it. Some servers decode `%2F`, take `\` for a slash, or drop `;parameters`.
 pub(super) fn normalize(path: &str) -> Option<String> {
     let Some(path) = path.strip_prefix('/') else { return (path == "*").then(|| path.to_owned()) };
-    let (mut kept, mut ends_with_dots) = (Vec::new(), false);
+    let mut kept = Vec::new();
+    let mut ends_with_dots = false;
     for segment in path.split('/') {
         let segment = decode_unreserved(segment)?;
         ends_with_dots = matches!(&*segment, "." | "..");

@@ -201,7 +201,8 @@ impl Pool {
     async fn sweep(self: Arc<Self>) {
         loop {
             let stops = self.plane.shutdown.run_until_cancelled(tokio::time::sleep(SWEEP_PERIOD)).await.is_none();
-            let (view, state) = (self.plane.view(), &mut *self.lock());
+            let view = self.plane.view();
+            let state = &mut *self.lock();
             state.kept.retain(|(place, _), kept| {
                 kept.retain(|kept| kept.lease.is_usable() && kept.since.elapsed() < IDLE_MAX);
                 !stops && !kept.is_empty() && !place.pod.as_ref().is_some_and(|(_, pod)| dialer::is_ending(&view, pod))

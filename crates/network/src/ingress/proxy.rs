@@ -238,7 +238,8 @@ async fn buffer_short(request: &mut Request<HttpBody>) -> Result<(), Refusal> {
     if request.version() != Version::HTTP_2 || !is_short {
         return Ok(());
     }
-    let (mut bytes, mut trailers) = (Vec::new(), None);
+    let mut bytes = Vec::new();
+    let mut trailers = None;
     while let Some(frame) = timeout(ANSWER_WAIT, request.body_mut().frame()).await.map_err(|_| silent())? {
         let frame = frame.map_err(|error| (StatusCode::BAD_REQUEST, format!("the request's body fails: {error}")))?;
         match frame.into_data() {
@@ -264,7 +265,8 @@ fn framed(mut head: Parts, body: HttpBody, lease: &Lease) -> Result<Request<Http
         let host = head.headers.remove(header::HOST).ok_or_else(invalid_host)?;
         let path = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
         let uri = Uri::builder().scheme("http").authority(host.as_bytes()).path_and_query(path).build();
-        (head.uri, head.version) = (uri.map_err(|_| invalid_host())?, Version::HTTP_2);
+        head.uri = uri.map_err(|_| invalid_host())?;
+        head.version = Version::HTTP_2;
     } else if !body.is_end_stream() && body.size_hint().exact().is_none() {
         // Without this header hyper drops a GET's body of unknown length.
         head.headers.remove(header::CONTENT_LENGTH);
@@ -333,7 +335,8 @@ fn forwarded<B>(
         headers.remove(name);
     }
     let value = |text: &str| HeaderValue::from_str(text).map_err(|_| invalid_host());
-    let (address, host) = (value(&client.address.to_string())?, value(host)?);
+    let address = value(&client.address.to_string())?;
+    let host = value(host)?;
     headers.insert("x-forwarded-for", address.clone());
     headers.insert("x-real-ip", address);
     headers.insert("x-forwarded-host", host.clone());
@@ -398,7 +401,8 @@ mod tests {
     fn a_malformed_host_has_no_name() {
         let names =
             ["a.b", "a.b:80", "a.b:", "[::1]", "[::1]:80", "a.b:x", "a.b:99999", "u@a.b", "a.b:1:2"].map(name_of);
-        let (name, address) = (Some("a.b"), Some("[::1]"));
+        let name = Some("a.b");
+        let address = Some("[::1]");
         assert_eq!(names, [name, name, name, address, address, None, None, None, None]);
     }
 

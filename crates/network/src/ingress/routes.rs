@@ -322,7 +322,8 @@ impl Routes {
 
     /// The backend for a host and a normalized path. Only its owner's Ingresses count for a host, also among wildcards and defaults.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<&Target> {
-        let (host, path) = (host.trim_end_matches('.').to_lowercase(), comparable(path));
+        let host = host.trim_end_matches('.').to_lowercase();
+        let path = comparable(path);
         let wildcard = wildcard_of(&host);
         let names = || [Some(&*host), wildcard.as_deref(), Some("")].into_iter().flatten();
         let routes = names().flat_map(|name| {

@@ -72,7 +72,8 @@ impl Drop for Rest {
             return;
         }
         let Ok(handle) = Handle::try_current() else { return };
-        let (weak, silence) = (Weak::clone(&self.upload), self.silence);
+        let weak = Weak::clone(&self.upload);
+        let silence = self.silence;
         handle.spawn(async move {
             let mut due = Instant::now() + silence;
             loop {

@@ -84,7 +84,8 @@ impl Flows {
             }
             flows.insert(ends, sender);
         }
-        let (flows, closed) = (self.clone(), closed.clone());
+        let flows = self.clone();
+        let closed = closed.clone();
         let carrying = async move {
             let (stream, gone) = way.await.map_err(|error| io::Error::other(error.0))?;
             tokio::select! {
@@ -172,7 +173,8 @@ pub async fn receive(socket: &UdpSocket, flows: &Flows, closed: &CancellationTok
 
 /// Takes datagrams at an open port until it is closed.
 pub(super) async fn serve(plane: Arc<DataPlane>, socket: UdpSocket, behind: Behind, closed: CancellationToken) {
-    let (socket, flows) = (Arc::new(socket), Flows::default());
+    let socket = Arc::new(socket);
+    let flows = Flows::default();
     let begin = |ends: Ends, datagram| {
         let client = ends.0.ip();
         if door::admits(&behind, client) {

@@ -41,7 +41,8 @@ pub(super) fn admits(behind: &Behind, client: IpAddr) -> bool {
 pub(super) async fn accept(plane: Arc<DataPlane>, listener: TcpListener, behind: Behind, closed: CancellationToken) {
     let serve = |stream, peer: SocketAddr| {
         let to = admits(&behind, peer.ip()).then(|| target(&plane, &behind, Protocol::Tcp, peer.ip()));
-        let (plane, closed) = (Arc::clone(&plane), closed.clone());
+        let plane = Arc::clone(&plane);
+        let closed = closed.clone();
         async move {
             let Some(to) = to else {
                 return tracing::debug!(%peer, "a client from outside a service's source ranges is refused");

@@ -25,7 +25,9 @@ const HEAD_WAIT: Duration = Duration::from_secs(10);
 /// Answers until it is closed.
 pub(super) async fn serve(plane: Arc<DataPlane>, listener: TcpListener, service: ObjectKey, closed: CancellationToken) {
     let serve = |stream, _| {
-        let (plane, service, closed) = (Arc::clone(&plane), service.clone(), closed.clone());
+        let plane = Arc::clone(&plane);
+        let service = service.clone();
+        let closed = closed.clone();
         async move {
             let answer = service_fn(move |_: Request<Incoming>| {
                 let answered = answer(&plane, &service);

@@ -126,7 +126,8 @@ struct Session {
 
 impl Session {
     fn new(target: Arc<Target>, outgoing: Outgoing) -> Self {
-        let (requests, connections) = (BTreeMap::new(), BTreeMap::new());
+        let requests = BTreeMap::new();
+        let connections = BTreeMap::new();
         Self { target, outgoing, encoder: Encoder::default(), requests, connections, tasks: JoinSet::new() }
     }
 
@@ -221,7 +222,8 @@ impl Session {
         // The client may have given it up before it was whole.
         let Some(connection) = self.connections.get_mut(&data) else { return };
         let Some(pieces) = connection.waiting.take() else { return };
-        let (target, outgoing) = (Arc::clone(&self.target), self.outgoing.clone());
+        let target = Arc::clone(&self.target);
+        let outgoing = self.outgoing.clone();
         connection.task = Some(self.tasks.spawn(async move {
             let frame = |bytes: &[u8]| spdy::data(data, false, bytes);
             let failed = carry(&target, port, pieces, &outgoing, frame).await.err();
@@ -296,14 +298,16 @@ async fn channels(
     let mut tasks = JoinSet::new();
     let mut senders = Vec::new();
     for (index, port) in ports.into_iter().enumerate() {
-        let (data, error) = (index as u8 * 2, index as u8 * 2 + 1);
+        let data = index as u8 * 2;
+        let error = index as u8 * 2 + 1;
         // Each channel begins with its port.
         for channel in [data, error] {
             let _ = outgoing.send(message(channel, &port.to_le_bytes())).await;
         }
         let (sender, pieces) = mpsc::channel(PIECES_MAX);
         senders.push(sender);
-        let (target, outgoing) = (Arc::clone(&target), outgoing.clone());
+        let target = Arc::clone(&target);
+        let outgoing = outgoing.clone();
         tasks.spawn(async move {
             let carried = carry(&target, port, pieces, &outgoing, |bytes| message(data, bytes)).await;
             if let Err(why) = carried {

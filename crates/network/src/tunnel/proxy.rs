@@ -128,7 +128,8 @@ pub(crate) fn relay(
 ) -> Result<Response<Body>, Status> {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let client = upgrade.ok_or_else(|| unreachable("it switches protocols unasked"))?;
-        let (here, shutdown) = (hyper::upgrade::on(&mut response), plane.shutdown.clone());
+        let here = hyper::upgrade::on(&mut response);
+        let shutdown = plane.shutdown.clone();
         tokio::spawn(async move {
             let _permit = permit;
             shutdown.run_until_cancelled(both_upgraded(here, client)).await;

@@ -256,7 +256,8 @@ async fn over_spdy(
         }
     });
     let said = futures_util::stream::iter(early).chain(frames).filter_map(move |frame| {
-        let (by_stream, pings) = (by_stream.clone(), pings.clone());
+        let by_stream = by_stream.clone();
+        let pings = pings.clone();
         async move {
             match frame {
                 Frame::Data { stream, fin, bytes } => match by_stream.get(&stream)? {
@@ -298,7 +299,8 @@ async fn streams(
         }
     }
     let mut encoder = Encoder::default();
-    let (mut channels, mut early) = (BTreeMap::new(), Vec::new());
+    let mut channels = BTreeMap::new();
+    let mut early = Vec::new();
     while channels.len() < expected.len() {
         let frame = loop {
             match decoder.next().ok()? {

@@ -119,8 +119,10 @@ impl Decoder {
             if self.buffer.len() < 8 {
                 return Ok(None);
             }
-            let (first, second) = ((&self.buffer[..4]).get_u32(), (&self.buffer[4..8]).get_u32());
-            let (flags, length) = ((second >> 24) as u8, (second & 0x00ff_ffff) as usize);
+            let first = (&self.buffer[..4]).get_u32();
+            let second = (&self.buffer[4..8]).get_u32();
+            let flags = (second >> 24) as u8;
+            let length = (second & 0x00ff_ffff) as usize;
             let start = (first >> 16) as u16;
             if start & CONTROL == 0 {
                 self.buffer.advance(8);
@@ -193,7 +195,8 @@ impl Decoder {
     fn inflate(&mut self, mut block: &[u8]) -> Result<Vec<u8>, SpdyError> {
         let mut out = Vec::with_capacity(1024);
         loop {
-            let (before, had) = (self.inflate.total_in(), out.len());
+            let before = self.inflate.total_in();
+            let had = out.len();
             let result = self.inflate.decompress_vec(block, &mut out, FlushDecompress::Sync);
             block = &block[(self.inflate.total_in() - before) as usize..];
             match result {

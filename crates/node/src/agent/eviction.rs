@@ -90,7 +90,8 @@ impl Eviction {
         if !pods.has_begun() {
             return;
         }
-        let (now, thresholds) = (context.now.mono, &context.shared.config.eviction);
+        let now = context.now.mono;
+        let thresholds = &context.shared.config.eviction;
         let shortages = supplies.iter().map(|(&signal, supply)| Shortage {
             signal,
             threshold: thresholds.of(signal, supply.capacity),
@@ -196,7 +197,8 @@ fn suspects(shortage: Shortage, pods: &Pods, files: &PodFiles, usage: &BTreeMap<
 
 /// Evicts the first pod of the ranking: pods above their request, then by lowest priority, then by largest excess.
 fn evict(shortage: Shortage, pods: &mut Pods, suspects: &BTreeMap<Uid, u64>, context: &mut Context<'_>) -> Round {
-    let (Shortage { signal, threshold, available }, since) = (shortage, context.now.mono);
+    let Shortage { signal, threshold, available } = shortage;
+    let since = context.now.mono;
     let resource = signal.resource();
     let candidates = pods.evictable().filter_map(|pod| {
         let used = *suspects.get(&pod.uid)?;
@@ -214,7 +216,9 @@ fn evict(shortage: Shortage, pods: &mut Pods, suspects: &BTreeMap<Uid, u64>, con
     } else {
         format!("The pod was using {}, request is {}. ", amount(used), amount(request))
     };
-    let (pod, threshold, available) = (pod.uid.clone(), amount(threshold), amount(available));
+    let pod = pod.uid.clone();
+    let threshold = amount(threshold);
+    let available = amount(available);
     let message = format!(
         "The node was low on resource: {resource}. Threshold quantity: {threshold}, available: {available}. {share}"
     );

@@ -185,7 +185,8 @@ impl Pods {
         if pod.spec().node_name() != context.shared.config.name {
             return;
         }
-        let (uid, pod) = (pod.uid.clone(), Arc::new(pod));
+        let uid = pod.uid.clone();
+        let pod = Arc::new(pod);
         if self.listing || !self.compared {
             self.seen.insert(uid.clone());
         }

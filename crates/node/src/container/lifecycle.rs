@@ -207,7 +207,8 @@ impl Container {
         verdict: Option<Verdict>,
         context: &mut Context<'_>,
     ) {
-        let (kind, grace) = (self.probers[index].kind, self.probers[index].grace);
+        let kind = self.probers[index].kind;
+        let grace = self.probers[index].grace;
         match (kind, verdict) {
             (_, None) | (ProbeKind::Liveness, Some(Verdict::Passed)) => {}
             (ProbeKind::Readiness, Some(verdict)) => self.ready = verdict == Verdict::Passed,
@@ -255,7 +256,8 @@ impl Container {
         }
         self.post_start = None;
         self.event(pod, context, EventType::Normal, reasons::KILLING, message);
-        let (step, deadline) = (StopStep::Hook { id: None, until: None }, now + grace);
+        let step = StopStep::Hook { id: None, until: None };
+        let deadline = now + grace;
         self.stop = Some(Stop { reason, step, asked: deadline, deadline });
         self.begin_pre_stop(pod, address, grace, context);
     }
@@ -345,7 +347,9 @@ impl Container {
                 context.command(RuntimeCommand::KillContainer(id));
             }
             self.probers.iter_mut().for_each(probe::Prober::end);
-            (self.ready, self.ready_at, self.post_start) = (false, None, None);
+            self.ready = false;
+            self.ready_at = None;
+            self.post_start = None;
             return false;
         }
         if matches!(self.step, Step::Creating { .. } | Step::Created) {

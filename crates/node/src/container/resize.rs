@@ -65,7 +65,8 @@ impl Container {
             Step::BackOff { .. } | Step::CreateBackOff { .. } => self.step = Step::Idle,
             Step::Creating { .. } | Step::Created | Step::Starting | Step::Running => {
                 let resizing = self.resize_from(old);
-                (resizing.error, resizing.retry) = (None, None);
+                resizing.error = None;
+                resizing.retry = None;
             }
             _ => {}
         }

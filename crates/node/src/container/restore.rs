@@ -141,7 +141,8 @@ pub(crate) fn from_status(status: PodStatus<'_>, name: &str, config: &NodeConfig
         })
     };
     let running = status.state().running().present();
-    let (state, last) = (end(status.state(), restarts), end(status.last_state(), restarts.saturating_sub(1)));
+    let state = end(status.state(), restarts);
+    let last = end(status.last_state(), restarts.saturating_sub(1));
     if running.is_none() && state.is_none() && last.is_none() {
         return None;
     }

@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn a_large_disk_with_gigabytes_left_keeps_its_images() {
-        let (mut collector, there) = (ImageCollector::new(), images(&["a"]));
+        let mut collector = ImageCollector::new();
+        let there = images(&["a"]);
         let large = |gibibytes: u64| DiskUse { capacity: 1 << 40, available: gibibytes << 30 };
         collector.at(0, large(4), &there, &names(&[]));
         assert_eq!(removals(&collector.at(10, large(4), &there, &names(&[])).0), [""; 0]);

@@ -52,7 +52,8 @@ pub(super) fn script(course: Course, annotations: &BTreeMap<String, String>) -> 
 /// The usage of each container by its pod's annotations; `None` without any.
 pub(super) fn load(annotations: &BTreeMap<String, String>) -> Result<Option<Load>, String> {
     let amount = |text: &str| text.parse::<Quantity>().ok().filter(|amount| *amount >= Quantity::ZERO);
-    let (cpu, memory) = (read(annotations, CPU, "quantity", amount)?, read(annotations, MEMORY, "quantity", amount)?);
+    let cpu = read(annotations, CPU, "quantity", amount)?;
+    let memory = read(annotations, MEMORY, "quantity", amount)?;
     let unsigned = |number: i64| u64::try_from(number).unwrap_or_default();
     let load = Load {
         cpu_millis: cpu.map_or(0, |cpu| unsigned(cpu.millis())),
@@ -73,7 +74,8 @@ fn read<T>(
 
 /// A duration as Go writes it, without a sign.
 fn duration(text: &str) -> Option<Duration> {
-    let (mut sum, mut rest) = (Duration::ZERO, text);
+    let mut sum = Duration::ZERO;
+    let mut rest = text;
     while !rest.is_empty() {
         let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let unit = rest[number..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |end| number + end);

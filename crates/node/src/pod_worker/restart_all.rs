@@ -28,12 +28,14 @@ impl RestartAll {
 impl PodWorker {
     /// Begins or continues a restart; `true` while no container may start.
     pub(super) fn advance_restart(&mut self, context: &mut Context<'_>) -> bool {
-        let (now, restart) = (context.now.mono, &mut self.restart);
+        let now = context.now.mono;
+        let restart = &mut self.restart;
         for container in &mut self.containers {
             if std::mem::take(&mut container.restarts_all) && restart.until.is_none() {
                 let until = restart.crash_loop.wait(now).map_or(now, |(until, _)| until);
                 restart.crash_loop.charge(until, now);
-                (restart.until, restart.has_happened) = (Some(until), true);
+                restart.until = Some(until);
+                restart.has_happened = true;
                 self.initialized = false;
                 let code = container.terminated.as_ref().map_or(0, |end| end.exit_code);
                 let message = format!("Container {} exited with code {code}, all containers restart", container.name());

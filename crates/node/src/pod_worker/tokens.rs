@@ -78,7 +78,8 @@ impl Tokens {
     /// Makes every token due. The answer to an open request may have the old key's signature, so it does not count.
     pub(super) fn renew(&mut self, now: Instant) {
         for token in self.by_key.values_mut() {
-            (token.due, token.asked) = (now, None);
+            token.due = now;
+            token.asked = None;
         }
     }
 

@@ -122,7 +122,8 @@ fn matches(key: &str, repository: &str) -> bool {
     let (host, path) = repository.split_once('/').unwrap_or((repository, ""));
     let (key_name, key_port) = key_host.split_once(':').unwrap_or((key_host, ""));
     let (name, port) = host.split_once(':').unwrap_or((host, ""));
-    let (globs, parts): (Vec<&str>, Vec<&str>) = (key_name.split('.').collect(), name.split('.').collect());
+    let globs: Vec<&str> = key_name.split('.').collect();
+    let parts: Vec<&str> = name.split('.').collect();
     key_port == port
         && globs.len() == parts.len()
         && globs.iter().zip(parts).all(|(glob, part)| glob_matches(glob, part))
@@ -131,7 +132,8 @@ fn matches(key: &str, repository: &str) -> bool {
 
 /// `*` stands for any letters, `?` for one.
 fn glob_matches(glob: &str, part: &str) -> bool {
-    let (mut glob, mut part) = (glob.chars(), part.chars());
+    let mut glob = glob.chars();
+    let mut part = part.chars();
     // Only the last `*` ever needs to take more. Going back to earlier ones would be exponential.
     let mut star = None;
     loop {
@@ -144,7 +146,8 @@ fn glob_matches(glob: &str, part: &str) -> bool {
         if wanted != Some(found) && wanted != Some('?') {
             let Some((behind, from)) = &mut star else { return false };
             from.next();
-            (glob, part) = (behind.clone(), from.clone());
+            glob = behind.clone();
+            part = from.clone();
         }
     }
 }

@@ -139,14 +139,16 @@ fn value_from(
     } else if let Some(field) = source.resource_field_ref().present() {
         downward.resource(field, Some(container)).map(Some)
     } else if let Some(reference) = source.config_map_key_ref().present() {
-        let (name, key) = (reference.name(), reference.key());
+        let name = reference.name();
+        let key = reference.key();
         let data = objects.config_map(namespace, name);
         let data = present(data, reference.optional(), || format!("configmap {name:?} not found"))?;
         present(pick(data, key), reference.optional(), || {
             format!("couldn't find key {key} in ConfigMap {namespace}/{name}")
         })
     } else if let Some(reference) = source.secret_key_ref().present() {
-        let (name, key) = (reference.name(), reference.key());
+        let name = reference.name();
+        let key = reference.key();
         let data = objects.secret(namespace, name);
         let data = present(data, reference.optional(), || format!("secret {name:?} not found"))?;
         present(pick(data, key), reference.optional(), || {

@@ -99,7 +99,9 @@ pub(crate) fn object_of(pod: Value) -> Option<Arc<Object>> {
 impl PodView {
     /// Reads a pod; `None` when it has no uid.
     pub(crate) fn new(object: Arc<Object>) -> Option<Self> {
-        let (key, uid, revision) = (object.key().clone(), object.metadata().uid.clone()?, object.revision());
+        let key = object.key().clone();
+        let uid = object.metadata().uid.clone()?;
+        let revision = object.revision();
         let value = value_of(&object);
         let annotations = digest(Pod(&value).metadata().annotations().json());
         Some(Self { key, uid, revision, object, annotations, value: OnceLock::from(value) })
@@ -158,7 +160,8 @@ impl PodView {
 
     /// Whether another state of this pod has the same resources.
     pub(crate) fn is_sized_as(&self, other: &Value) -> bool {
-        let (own, other) = (self.spec(), Pod(other).spec());
+        let own = self.spec();
+        let other = Pod(other).spec();
         let mut pairs = own.init_and_main_containers().zip(other.init_and_main_containers());
         own.resources() == other.resources() && pairs.all(|(own, other)| own.resources() == other.resources())
     }
@@ -166,7 +169,8 @@ impl PodView {
     /// This pod with the resources of another state of it.
     pub(crate) fn sized_as(&self, other: &Value) -> Option<Self> {
         let mut value = Value::clone(self.value());
-        let (own, other) = (&mut value["spec"], &other["spec"]);
+        let own = &mut value["spec"];
+        let other = &other["spec"];
         own["resources"] = other["resources"].clone();
         for (list, _) in CONTAINER_LISTS {
             for (index, own) in own.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten().enumerate() {
@@ -191,7 +195,8 @@ impl PodView {
 
     /// Whether the parts that programs see equal those of an earlier state: labels, annotations and container resources.
     pub(crate) fn is_told_as(&self, before: &Self) -> bool {
-        let (now, then) = (self.metadata(), before.metadata());
+        let now = self.metadata();
+        let then = before.metadata();
         now.generation == then.generation && now.labels == then.labels && self.annotations() == before.annotations()
     }
 
@@ -299,8 +304,8 @@ impl PodView {
         let mut guaranteed = true;
         for (_, container) in self.containers() {
             for name in ["cpu", "memory"] {
-                let (request, limit) =
-                    (container.resources().requests().get(name), container.resources().limits().get(name));
+                let request = container.resources().requests().get(name);
+                let limit = container.resources().limits().get(name);
                 any |= request.or(limit).is_some_and(|amount| !amount.is_zero());
                 guaranteed &= limit.is_some() && request.is_none_or(|request| Some(request) == limit);
             }

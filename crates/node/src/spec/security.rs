@@ -24,7 +24,8 @@ pub(crate) fn only_user(pod: &PodView) -> Option<u32> {
 ///
 /// The message of `CreateContainerConfigError`, when it would run as root and must not.
 pub(crate) fn of(pod: &PodView, container: Container<'_>, image_user: &str) -> Result<Security, String> {
-    let (of_pod, own) = (pod.spec().security_context(), container.security_context());
+    let of_pod = pod.spec().security_context();
+    let own = container.security_context();
     let id = |number: i64| u32::try_from(number).ok();
     let user = own.run_as_user().or(of_pod.run_as_user()).and_then(id);
     if own.run_as_non_root().or(of_pod.run_as_non_root()) == Some(true) {

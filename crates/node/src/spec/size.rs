@@ -32,7 +32,8 @@ impl Size {
     }
 
     pub(crate) fn limits(&self, pod: &PodView, config: &NodeConfig) -> Limits {
-        let ((cpu_request, cpu_millis), (memory_request, memory)) = (self.range("cpu"), self.range("memory"));
+        let (cpu_request, cpu_millis) = self.range("cpu");
+        let (memory_request, memory) = self.range("memory");
         let together = pod.containers().filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar)).count().max(1);
         let share = |resource| {
             number(ResourceRequirements(&self.pod).requests(), resource).map(|whole| whole / together as u64)

@@ -107,7 +107,8 @@ fn process_ids_below(root: &Path) -> Option<Amount> {
 /// The formats are those of `cgroups(7)` and `proc_pid_mountinfo(5)`.
 fn cgroups(root: &Path, controller: &str) -> Vec<PathBuf> {
     let read = |name: &str| fs::read_to_string(root.join("proc/self").join(name)).unwrap_or_default();
-    let (memberships, mounts) = (read("cgroup"), read("mountinfo"));
+    let memberships = read("cgroup");
+    let mounts = read("mountinfo");
     let has_controller = |list: &str| list.split(',').any(|name| name == controller);
     let of_mount = |line: &str| {
         let (place, file_system) = line.split_once(" - ")?;
@@ -122,7 +123,8 @@ fn cgroups(root: &Path, controller: &str) -> Vec<PathBuf> {
         })?;
         // A container's mount shows only a subtree of the hierarchy.
         let mut place = place.split(' ').skip(3);
-        let (subtree, mount_point) = (place.next()?, root.join(place.next()?.trim_start_matches('/')));
+        let subtree = place.next()?;
+        let mount_point = root.join(place.next()?.trim_start_matches('/'));
         let below = Path::new(own).strip_prefix(subtree).ok()?;
         Some(below.ancestors().map(|path| mount_point.join(path)).collect::<Vec<_>>())
     };

@@ -50,7 +50,8 @@ pub fn process_ids() -> Option<Amount> {
 /// The resident memory of this process, in bytes.
 #[cfg(unix)]
 pub fn resident() -> Option<u64> {
-    let (mut system, own) = (system()?, sysinfo::Pid::from_u32(std::process::id()));
+    let mut system = system()?;
+    let own = sysinfo::Pid::from_u32(std::process::id());
     let wanted = sysinfo::ProcessRefreshKind::nothing().with_memory();
     system.refresh_processes_specifics(sysinfo::ProcessesToUpdate::Some(&[own]), false, wanted);
     system.process(own).map(sysinfo::Process::memory)
@@ -74,7 +75,9 @@ pub fn cpu_nanos() -> Option<u64> {
     use std::time::Instant;
 
     static LAST: Mutex<Option<(Instant, u64)>> = Mutex::new(None);
-    let (mut system, mut last, now) = (system()?, LAST.lock().ok()?, Instant::now());
+    let mut system = system()?;
+    let mut last = LAST.lock().ok()?;
+    let now = Instant::now();
     // sysinfo reports only the percentage since its previous reading.
     system.refresh_cpu_usage();
     let cores = f64::from(system.global_cpu_usage()) / 100.0 * system.cpus().len() as f64;

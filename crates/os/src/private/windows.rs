@@ -29,7 +29,8 @@ use crate::win32::{checked, wide};
 const INHERITED: &str = "OICI";
 
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
-    let (name, shared) = (long_name(path)?, FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE);
+    let name = long_name(path)?;
+    let shared = FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE;
     with_attributes("", |attributes| {
         // SAFETY: the name ends with a zero, the attributes outlive the call, and a valid handle has no other owner.
         unsafe {
@@ -99,8 +100,11 @@ fn user() -> io::Result<String> {
         OwnedHandle::from_raw_handle(token)
     };
     // The identifier follows the structure, and has at most 68 bytes.
-    let (mut buffer, mut length, mut text) = ([0_u64; 16], 0, Allocated(null_mut()));
-    let (size, answer) = (size_of_val(&buffer) as u32, buffer.as_mut_ptr());
+    let mut buffer = [0_u64; 16];
+    let mut length = 0;
+    let mut text = Allocated(null_mut());
+    let size = size_of_val(&buffer) as u32;
+    let answer = buffer.as_mut_ptr();
     // SAFETY: the buffer is aligned for the structure, and the first call fills it. The second returns a text that ends with a zero.
     let letters: Vec<u16> = unsafe {
         checked(GetTokenInformation(token.as_raw_handle(), TokenUser, answer.cast(), size, &raw mut length))?;

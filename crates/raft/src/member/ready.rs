@@ -18,7 +18,8 @@ impl Member {
         while self.node.has_ready() {
             let mut ready = self.node.ready();
             if let Some(soft) = ready.ss() {
-                let (role, leader) = (soft.raft_state, soft.leader_id);
+                let role = soft.raft_state;
+                let leader = soft.leader_id;
                 self.role_changed(role);
                 self.leader_changed(leader);
             }
@@ -133,7 +134,8 @@ impl Member {
     /// Hands over messages.
     fn send(&mut self, messages: Vec<eraftpb::Message>, after: Option<PersistId>) {
         for message in messages {
-            let (to, message) = (MemberId(message.to), Message(message));
+            let to = MemberId(message.to);
+            let message = Message(message);
             match message.snapshot_mark() {
                 Some(mark) => self.out.push(Output::SendSnapshot { to, message, mark }),
                 None => self.out.push(Output::Send { to, message, after }),

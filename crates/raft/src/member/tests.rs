@@ -375,7 +375,9 @@ fn granted(from: MemberId, outputs: &[Output]) -> Option<Input> {
     };
     let mut message = eraftpb::Message::default();
     message.set_msg_type(answer);
-    (message.from, message.to, message.term) = (from.0, request.from, request.term);
+    message.to = request.from;
+    message.from = from.0;
+    message.term = request.term;
     Some(Input::Message(from, Message(message)))
 }
 
@@ -395,8 +397,11 @@ fn a_member_whose_disk_is_slow_does_not_lead_before_its_log_is_durable() {
     let mut member = Member::new(now, config, None, Rng::seeded(1));
     let mut append = eraftpb::Message::default();
     append.set_msg_type(MessageType::MsgAppend);
-    (append.from, append.to, append.term) = (leader.0, id.0, 1);
-    (append.index, append.log_term) = (3, 1);
+    append.from = leader.0;
+    append.to = id.0;
+    append.term = 1;
+    append.index = 3;
+    append.log_term = 1;
     let entry = LogEntry { index: 4, term: 1, data: Bytes::from_static(b"a"), ..LogEntry::default() };
     append.set_entries(vec![to_raft(&entry)].into());
     let batch = last_batch(&member.step(now, Input::Message(leader, Message(append))));
@@ -409,7 +414,8 @@ fn a_member_whose_disk_is_slow_does_not_lead_before_its_log_is_durable() {
     };
     assert!(member.step(now, vote).is_empty(), "the entry is not durable yet");
     let outputs = member.step(now, Input::Persisted(batch));
-    let (batch, vote) = (last_batch(&outputs), granted(third, &outputs).unwrap());
+    let batch = last_batch(&outputs);
+    let vote = granted(third, &outputs).unwrap();
     assert!(member.step(now, vote).is_empty(), "its own vote is not durable yet");
     member.step(now, Input::Persisted(batch));
     assert!(member.is_leader());
@@ -543,7 +549,8 @@ fn learners_neither_lead_nor_count() {
 #[test]
 fn a_learner_catches_up_by_a_snapshot_and_keeps_it() {
     let mut group = Group::new(1);
-    let (first, second) = (MemberId(1), group.newcomer(2));
+    let first = MemberId(1);
+    let second = group.newcomer(2);
     group.step(first, Input::Tick);
     for number in 0..TAIL_ENTRIES + 10 {
         group.propose(number, &format!("{number}"));
@@ -567,7 +574,8 @@ fn a_learner_catches_up_by_a_snapshot_and_keeps_it() {
 
 #[test]
 fn the_tail_behind_a_snapshot_is_bounded_in_bytes() {
-    let (mut group, member) = (Group::new(1), MemberId(1));
+    let mut group = Group::new(1);
+    let member = MemberId(1);
     group.step(member, Input::Tick);
     for number in 0..6 {
         group.propose(number, &"x".repeat(io::TAIL_BYTES_MAX / 4));
@@ -603,9 +611,12 @@ fn half_a_snapshot_is_not_taken() {
     let mut member = Member::new(group.now, Config::joining(MemberId(2)), None, Rng::seeded(2));
     let mut descriptor = eraftpb::Message::default();
     descriptor.set_msg_type(MessageType::MsgSnapshot);
-    (descriptor.from, descriptor.to, descriptor.term) = (1, 2, 2);
+    descriptor.from = 1;
+    descriptor.to = 2;
+    descriptor.term = 2;
     let metadata = descriptor.mut_snapshot().mut_metadata();
-    (metadata.index, metadata.term) = (3, 2);
+    metadata.index = 3;
+    metadata.term = 2;
     let membership = Membership { learners: vec![MemberId(2)], ..Membership::of_voters(&[MemberId(1)]) };
     metadata.set_conf_state(membership.to_raft());
     let message = Message(descriptor);
@@ -746,7 +757,9 @@ fn messages_that_no_member_would_send_are_ignored() {
     let forge = |kind, from: MemberId, to: MemberId| {
         let mut message = eraftpb::Message::default();
         message.set_msg_type(kind);
-        (message.from, message.to, message.term) = (from.0, to.0, term);
+        message.from = from.0;
+        message.to = to.0;
+        message.term = term;
         message
     };
     let mut read = forge(MessageType::MsgReadIndex, other, leader);
@@ -758,7 +771,8 @@ fn messages_that_no_member_would_send_are_ignored() {
     let mut gap = forge(MessageType::MsgAppend, leader, other);
     gap.set_entries(vec![Entry { index: 9, term, ..Entry::default() }].into());
     for message in [read, ahead, committed, gap] {
-        let (from, to) = (MemberId(message.from), MemberId(message.to));
+        let from = MemberId(message.from);
+        let to = MemberId(message.to);
         group.step(to, Input::Message(from, Message(message)));
     }
     group.propose(1, "a");

@@ -163,7 +163,8 @@ fn host_config(
     mounts: Vec<Mounted>,
 ) -> Result<HostConfig, String> {
     let of_sandbox = || format!("container:{sandbox_id}");
-    let (spaces, security) = (sandbox.namespaces, &spec.security);
+    let spaces = sandbox.namespaces;
+    let security = &spec.security;
     let pid_mode = match (spaces.host_pid, spaces.shared_processes) {
         (true, _) => Some("host".into()),
         (false, true) => Some(of_sandbox()),
@@ -193,7 +194,8 @@ fn host_config(
     };
     if security.unmasked {
         // Lift Docker's masks and read-only paths in /proc.
-        (config.masked_paths, config.readonly_paths) = (Some(Vec::new()), Some(Vec::new()));
+        config.masked_paths = Some(Vec::new());
+        config.readonly_paths = Some(Vec::new());
     }
     limit(&mut config, &spec.limits);
     Ok(config)

@@ -85,7 +85,8 @@ impl Heard {
         if self.until == Some(at) {
             self.at_until = self.at_until.map(|count| count + 1);
         } else {
-            (self.until, self.at_until) = (Some(at), Some(1));
+            self.until = Some(at);
+            self.at_until = Some(1);
         }
         self.in_line = !text.ends_with(b"\n");
     }
@@ -116,7 +117,8 @@ impl Reader {
     /// Reads as long as Docker gives something. A following reader waits for future output.
     async fn read(&mut self, shared: &Arc<Shared>, id: &ContainerId, tracked: &Tracked, follows: bool) -> Left {
         let client = shared.engine.connected().await;
-        let (docker, since) = (tracked.docker.as_str(), self.since());
+        let docker = tracked.docker.as_str();
+        let since = self.since();
         let mut stream = if self.tty {
             let pieces = terminal::pieces(&shared.options.socket, docker, since, follows);
             pieces.map_ok(|message| LogOutput::Console { message }).boxed()

@@ -32,7 +32,9 @@ pub(crate) async fn container(shared: &Shared, id: &ContainerId, limits: &Limits
         return Err("the container started before its pod had limits, and gets them at its next start".into());
     }
     let limit_pod = || {
-        let (pod, sandbox, limits) = (id.pod.clone(), shared.sandbox(&id.pod).unwrap_or_default(), limits.shared);
+        let pod = id.pod.clone();
+        let sandbox = shared.sandbox(&id.pod).unwrap_or_default();
+        let limits = limits.shared;
         blocking(move || if has_parent { PodCgroup::beside(&pod, &sandbox)?.limit(limits) } else { Ok(()) })
     };
     let memory = new.memory.or(had.and(Some(MEMORY_UNLIMITED)));

@@ -83,7 +83,8 @@ async fn exec(
     else {
         return Err(OpenError("Docker did not attach to the command".into()));
     };
-    let (client, id) = (docker.clone(), made.id.clone());
+    let client = docker.clone();
+    let id = made.id.clone();
     let mut ended = None;
     let mut session = join(docker, spec, output, input, Terminal::Exec(made.id), &mut ended);
     let over = ended.ok_or_else(|| OpenError("the session has no end".into()))?;
@@ -124,7 +125,8 @@ async fn attach(docker: &Docker, tracked: &Tracked, spec: &SessionSpec) -> Resul
     }
     let terminal = Terminal::Container(tracked.docker.clone());
     let mut session = join(docker, spec, output, input, terminal, &mut None);
-    let (client, id) = (docker.clone(), tracked.docker.clone());
+    let client = docker.clone();
+    let id = tracked.docker.clone();
     session.exit = Box::pin(async move {
         let mut wait = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
         match wait.next().await {
@@ -181,7 +183,8 @@ fn resize(docker: &Docker, terminal: Terminal) -> Resize {
     let docker = docker.clone();
     tokio::spawn(async move {
         while let Some(size) = sizes.recv().await {
-            let (h, w) = (i32::from(size.height), i32::from(size.width));
+            let h = i32::from(size.height);
+            let w = i32::from(size.width);
             let resized = match &terminal {
                 Terminal::Exec(id) => docker.resize_exec(id, ResizeExecOptions { h, w }).await,
                 Terminal::Container(id) => docker.resize_container_tty(id, ResizeContainerTTYOptions { h, w }).await,

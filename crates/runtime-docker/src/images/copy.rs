@@ -38,7 +38,8 @@ impl EngineImages {
 
     /// The archive of the image with this id, as `docker save` writes it.
     pub fn save(&self, id: &str) -> BoxStream<'static, io::Result<Bytes>> {
-        let (docker, id) = (self.0.clone().with_timeout(LOAD_WAIT), id.to_owned());
+        let docker = self.0.clone().with_timeout(LOAD_WAIT);
+        let id = id.to_owned();
         docker.export_image(&id).map(|piece| piece.map_err(|error| io::Error::other(sentence(&error)))).boxed()
     }
 

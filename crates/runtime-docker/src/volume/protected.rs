@@ -82,7 +82,8 @@ pub(crate) fn masks(
                 if spec.mounts.iter().any(|other| covers(&other.path)) {
                     continue;
                 }
-                let (shown, propagation) = (target.to_string_lossy().into_owned(), mount.propagation);
+                let shown = target.to_string_lossy().into_owned();
+                let propagation = mount.propagation;
                 let mask = match (level == below, path.is_dir()) {
                     (true, true) => Mounted::Empty { path: shown },
                     (true, false) => {

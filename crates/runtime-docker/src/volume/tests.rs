@@ -80,7 +80,8 @@ fn a_link_of_a_container_does_not_lead_out_of_its_volume() {
     let shared = || Backing::Shared { folder: folder.clone(), name: "v".into() };
     let error = resolve(&mount("own", Some("out/ssh")), shared(), None).unwrap_err();
     assert!(error.contains("outside of its volume"), "{error}");
-    let (part, path) = (Some("made/here".to_owned()), "/mnt".to_owned());
+    let part = Some("made/here".to_owned());
+    let path = "/mnt".to_owned();
     let made = resolve(&mount("own", Some("made/here")), shared(), None).unwrap();
     assert_eq!(
         made,

@@ -90,7 +90,8 @@ impl LibraryContainer {
             Ok(prepared) => prepared,
             Err(error) => return Attempt::Ended(Err(error)),
         };
-        let (interface, name) = (export.interface.clone(), export.name.clone());
+        let interface = export.interface.clone();
+        let name = export.name.clone();
         let mut results = vec![Val::Bool(false); usize::from(export.has_result())];
         let job = Job::new(async move |mut store, instance| {
             let interface = interface.and_then(|name| instance.get_export_index(&mut store, None, &name));

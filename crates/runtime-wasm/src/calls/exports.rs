@@ -132,7 +132,8 @@ fn primitive(ty: &Type) -> Option<(&'static str, &'static [&'static str])> {
 
 impl Exports {
     pub(crate) fn of(component: &Component) -> Self {
-        let (engine, mut all) = (component.engine(), Vec::new());
+        let engine = component.engine();
+        let mut all = Vec::new();
         let mut add = |interface: Option<&str>, name: &str, item| {
             if let ComponentItem::ComponentFunc(ty) = item {
                 all.push(Export { interface: interface.map(str::to_owned), name: name.to_owned(), ty });

@@ -290,7 +290,8 @@ pub(crate) fn call(
     bytes: usize,
 ) -> impl Future<Output = Attempt<Output, Job>> + use<> {
     let (mut reply, attempt) = oneshot::channel();
-    let (own, weight) = (Arc::clone(shared), u32::try_from(1 + bytes / CALL_BYTES).unwrap_or(u32::MAX));
+    let own = Arc::clone(shared);
+    let weight = u32::try_from(1 + bytes / CALL_BYTES).unwrap_or(u32::MAX);
     match container.library.as_ref().and_then(|library| Arc::clone(&library.taken).try_acquire_many_owned(weight).ok())
     {
         None => drop(reply.send(Attempt::Refused(job, "the container has too many calls, or ends".into()))),
@@ -379,7 +380,8 @@ async fn enter(
     let Ok(mut store) = Arc::clone(&live.store).try_lock_owned() else { return Ok((None, ended?)) };
     // If this exhausts the container's fuel, the next call finds out.
     let _ = charge_fuel(store.as_context_mut());
-    (live.held, live.has_files) = (store.data().memory.0.held(), slices::may_block());
+    live.held = store.data().memory.0.held();
+    live.has_files = slices::may_block();
     Ok((Some(live), ended?))
 }
 

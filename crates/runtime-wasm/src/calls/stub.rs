@@ -88,7 +88,8 @@ impl Stub {
         let mut linker = Linker::<Guest>::new(&engine);
         for (at, function) in signature.functions.iter().cloned().enumerate() {
             linker.root().func_new_async(&format!("f{at}"), move |mut store, _, arguments, results| {
-                let (function, forward) = (function.clone(), store.data_mut().take_forward());
+                let function = function.clone();
+                let forward = store.data_mut().take_forward();
                 Box::new(async move {
                     let Some(forward) = forward else {
                         wasmtime::bail!("the pod runs on another member, where one closure may call only one function");

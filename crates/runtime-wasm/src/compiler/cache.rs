@@ -171,7 +171,8 @@ mod tests {
 
     #[test]
     fn of_several_writers_with_their_own_handles_one_compiles() {
-        let (place, compiled) = (tempfile::tempdir().unwrap(), AtomicU64::new(0));
+        let place = tempfile::tempdir().unwrap();
+        let compiled = AtomicU64::new(0);
         let write = || {
             let cache = CodeCache::open(&place.path().join("cache")).unwrap();
             let _lock = cache.lock("a").unwrap();

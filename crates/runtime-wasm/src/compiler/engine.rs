@@ -185,8 +185,8 @@ impl Flavor {
             config.allocation_strategy(InstanceAllocationStrategy::Pooling(pooling(instances)));
         }
         let engine = Engine::new(&config)?;
-        let (modules, components) =
-            (linker::for_modules(&engine)?, linker::for_components(&engine, calls, interfaces)?);
+        let modules = linker::for_modules(&engine)?;
+        let components = linker::for_components(&engine, calls, interfaces)?;
         let compatibility = compatibility(&engine);
         Ok(Self { engine, compiling, modules, components, offered: interfaces.offered(), compatibility })
     }

@@ -95,10 +95,12 @@ mod tests {
     #[test]
     fn a_job_that_leaves_takes_no_place_with_it() {
         let queue = Queue::new(1);
-        let (admitted, waiting) = (queue.enter(1), queue.enter(1));
+        let admitted = queue.enter(1);
+        let waiting = queue.enter(1);
         drop(waiting);
         drop(admitted);
-        let (mut next, mut last) = (queue.enter(1), queue.enter(1));
+        let mut next = queue.enter(1);
+        let mut last = queue.enter(1);
         let _permit = next.try_recv().unwrap();
         assert!(last.try_recv().is_err());
     }

@@ -44,7 +44,8 @@ async fn a_large_image_has_quick_code_first_and_optimised_code_from_then_on() {
     let (compiler, restarted) = (compiler(&dir), compiler(&dir));
     // A large Go program has a table of this size.
     let table = "(table 50000 funcref)";
-    let (large, was_slow) = (image(&compiler, LARGE, table), Cell::new(false));
+    let large = image(&compiler, LARGE, table);
+    let was_slow = Cell::new(false);
     let program = compiler.program(&large, Metering::Off, |_| was_slow.set(true)).await.unwrap();
     assert!(was_slow.get() && !is_optimised(&compiler, &program));
     assert!(
@@ -106,7 +107,8 @@ async fn cranelift_compiles_a_large_image_that_winch_refuses() {
 async fn under_virtual_time_winch_compiles_what_it_can_and_a_limit_of_fuel_takes_cranelift() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
-    let (plain, beyond_winch) = (image(&compiler, 10, ""), image(&compiler, 20, "(func $again return_call $again)"));
+    let plain = image(&compiler, 10, "");
+    let beyond_winch = image(&compiler, 20, "(func $again return_call $again)");
     for (image, metering, engine) in [
         (&plain, Metering::Virtual, Engines::quick as Choice),
         (&beyond_winch, Metering::Virtual, Engines::flavor),
@@ -128,10 +130,12 @@ async fn under_virtual_time_both_compilers_count_the_same_instructions() {
                 (table.copy (i32.const 0) (i32.const 4) (i32.const 4))
                 (if (i32.and (local.get $n) (i32.const 1)) (then (call $nothing)))
                 (br_if $again (i32.lt_u (local.tee $n (i32.add (local.get $n) (i32.const 1))) (i32.const 100))))))"#;
-    let (engines, mut left) = (Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default()), Vec::new());
+    let engines = Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default());
+    let mut left = Vec::new();
     for choice in [Engines::quick as Choice, Engines::flavor] {
         let engine = &choice(&engines, Metering::Virtual, Calls::Single).unwrap().engine;
-        let (module, mut store) = (wasmtime::Module::new(engine, guest).unwrap(), wasmtime::Store::new(engine, ()));
+        let module = wasmtime::Module::new(engine, guest).unwrap();
+        let mut store = wasmtime::Store::new(engine, ());
         store.set_fuel(1_000_000).unwrap();
         let instance = wasmtime::Instance::new_async(&mut store, &module, &[]).await.unwrap();
         instance.get_typed_func::<(), ()>(&mut store, "run").unwrap().call_async(&mut store, ()).await.unwrap();
@@ -149,7 +153,8 @@ async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
         let engines = Arc::new(Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default()));
         let compiler =
             Arc::new(Compiler::new(None, Arc::new(ImageStore::open(None, None).unwrap()), engines, &options));
-        let (large, was_slow) = (image(&compiler, LARGE, ""), Cell::new(false));
+        let large = image(&compiler, LARGE, "");
+        let was_slow = Cell::new(false);
         compiler.program(&large, Metering::On, |_| was_slow.set(true)).await.unwrap();
         // Other runtimes may still have the image.
         compiler.forget(&large.digest);
@@ -181,7 +186,8 @@ async fn kept_code_of_a_program_does_not_serve_a_runtime_that_converts_it() {
         }
     }
     let dir = tempfile::tempdir().unwrap();
-    let (plain, mut converting) = (compiler(&dir), compiler(&dir));
+    let plain = compiler(&dir);
+    let mut converting = compiler(&dir);
     Arc::get_mut(&mut converting).unwrap().formats.push(Arc::new(Breaking));
     assert!(plain.program(&image(&plain, 10, ""), Metering::On, |_| ()).await.is_ok());
     assert!(converting.program(&image(&converting, 10, ""), Metering::On, |_| ()).await.is_err());

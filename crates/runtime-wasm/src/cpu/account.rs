@@ -197,7 +197,9 @@ mod tests {
 
     #[test]
     fn a_container_waits_for_the_cpu_that_its_neighbour_took_from_their_resized_pod() {
-        let (pod, node, now) = (PodAccount::default(), Arc::new(NodeMemory::new(0)), Instant::now());
+        let pod = PodAccount::default();
+        let node = Arc::new(NodeMemory::new(0));
+        let now = Instant::now();
         let mut limits = Limits::default();
         let [first, second] = [(); 2].map(|()| Account::new(&limits, &pod, &node, &Slicing::Fuel));
         assert!(!second.has_quota());

@@ -85,7 +85,8 @@ impl Shares {
     /// Adjusts the boost from the latest measurements, and resets them.
     pub(crate) fn look(&self) {
         let wanted = self.wanted.swap(0, Ordering::Relaxed) as f64;
-        let ((answered, services_ask), (spun, ask)) = (self.answered.take(), self.spun.take());
+        let (answered, services_ask) = self.answered.take();
+        let (spun, ask) = self.spun.take();
         // The services' share, scaled to the spinning guests' requests.
         let as_much = answered * ask / services_ask.max(1.0);
         let earlier = self.earlier.load(Ordering::Relaxed);
@@ -126,7 +127,8 @@ mod tests {
 
     #[test]
     fn who_spins_comes_earlier_while_services_leave_it_little() {
-        let (shares, alike) = (Shares::default(), [100, 100]);
+        let shares = Shares::default();
+        let alike = [100, 100];
         assert_eq!(after(&shares, 5, [300, 900, 1_000], alike), OWN);
         assert_eq!(after(&shares, 20, [1_000, 10, 1_000], alike), OWN - EARLIER_MAX);
         assert_eq!(after(&shares, 20, [1_000, 700, 1_000], alike), OWN - EARLIER_MAX);

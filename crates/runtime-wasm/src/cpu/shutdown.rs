@@ -52,7 +52,8 @@ mod tests {
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
         let pools = [Runtime::new().unwrap(), Runtime::new().unwrap()];
         let handle = pools[0].handle().clone();
-        let ((says, said), (allows, allowed)) = (mpsc::channel(), mpsc::channel::<()>());
+        let (says, said) = mpsc::channel();
+        let (allows, allowed) = mpsc::channel::<()>();
         let guest = poll_fn(move |cx| {
             if std::thread::current().name() == Some("coracle-spins") {
                 says.send("spins").unwrap();

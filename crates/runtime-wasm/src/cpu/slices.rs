@@ -215,7 +215,9 @@ impl Ticker {
     }
 
     fn tick(&self) {
-        let (mut idle, mut answered, mut seen) = (0_u32, 0, Duration::ZERO);
+        let mut idle = 0_u32;
+        let mut answered = 0;
+        let mut seen = Duration::ZERO;
         while self.advance() || !self.closed.load(Ordering::SeqCst) {
             if seen >= LOOK {
                 self.shares.look();
@@ -421,7 +423,9 @@ impl<F: Future> Guest<F> {
         let _spins = ticker.spins();
         // A guest with files may open many in a slice.
         let _is_watched = self.has_files.then(|| ticker.answers());
-        let (mut since, mut slice, mut time) = (Instant::now(), Slice::Begins, Whole::begin());
+        let mut since = Instant::now();
+        let mut slice = Slice::Begins;
+        let mut time = Whole::begin();
         loop {
             if ticker.is_closed() {
                 return Poll::Pending;
@@ -517,7 +521,9 @@ where
                 let polled = if has_files { block_in_place(run) } else { run() };
                 return Poll::Ready((guest, polled));
             }
-            let (ticks, account, task) = (Arc::clone(ticker), Arc::clone(&self.account), cx.waker().clone());
+            let ticks = Arc::clone(ticker);
+            let account = Arc::clone(&self.account);
+            let task = cx.waker().clone();
             let niceness = ticker.shares.niceness(account.niceness.load(Ordering::Relaxed));
             self.away = Some(ticker.threads.run(niceness, move |left| {
                 let polled = guest.spin((&ticks, &account, &task), niceness, turn, left);
@@ -558,7 +564,8 @@ where
         };
         loop {
             let (guest, polled) = ready!(self.poll_ticks(&ticker, cx));
-            let (spins, goes_on) = (guest.spins, polled.is_pending() && guest.notes.is_due(cx.waker()));
+            let spins = guest.spins;
+            let goes_on = polled.is_pending() && guest.notes.is_due(cx.waker());
             self.guest = Some(guest);
             if !goes_on {
                 return polled;

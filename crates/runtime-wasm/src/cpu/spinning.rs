@@ -48,7 +48,8 @@ impl Threads {
         niceness: i32,
         work: impl FnOnce(&Left) -> T + Send + 'static,
     ) -> Away<T> {
-        let (here, left) = (Handle::current(), Arc::<Left>::default());
+        let here = Handle::current();
+        let left = Arc::<Left>::default();
         let told = Arc::clone(&left);
         // Without threads of their own they spin on the caller's, like guests that wait for files.
         let pool = self.pool(niceness).unwrap_or_else(|_| here.clone());
@@ -130,7 +131,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_thread_that_sleeps_is_woken_when_nobody_waits_for_it_any_more() {
-        let ((begins, begun), (ends, ended)) = (mpsc::channel(), mpsc::channel());
+        let (begins, begun) = mpsc::channel();
+        let (ends, ended) = mpsc::channel();
         let threads = Threads::new(1);
         let away = threads.run(priority::while_spinning(0), move |left| {
             begins.send(()).unwrap();

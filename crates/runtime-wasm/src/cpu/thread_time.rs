@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn a_turn_that_waited_for_the_core_is_told_without_the_wait() {
-        let (mut whole, turn) = (Whole::begin(), Turn::begin(Instant::now()));
+        let mut whole = Whole::begin();
+        let turn = Turn::begin(Instant::now());
         work(3_000_000);
         std::thread::sleep(Duration::from_millis(30));
         for told in [turn.end(Instant::now()), whole.look()] {

@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn a_future_aside_is_polled_when_it_is_woken_and_not_when_its_task_is() {
-        let (mut polls, mut waker) = (0, None);
+        let mut polls = 0;
+        let mut waker = None;
         let mut aside = Aside::new(poll_fn(|cx| {
             polls += 1;
             waker = Some(cx.waker().clone());

@@ -135,7 +135,9 @@ fn exec(
     };
     let permit = shared.instances.try_acquire();
     let permit = permit.ok_or_else(|| OpenError("the node runs as many Wasm instances as it may".into()))?;
-    let (stdin, stdout, stderr) = (Flow::default(), Flow::default(), Flow::default());
+    let stdin = Flow::default();
+    let stdout = Flow::default();
+    let stderr = Flow::default();
     if !spec.stdin {
         stdin.end();
     }
@@ -165,7 +167,9 @@ fn exec(
     let mut task = Owned(shared.guests.spawn(guest));
     let interrupted = watch::Sender::new(Ending::No);
     let mut interrupt = interrupted.subscribe();
-    let (container, words, written) = (Arc::clone(container), stderr.clone(), [stdout.clone(), stderr.clone()]);
+    let container = Arc::clone(container);
+    let words = stderr.clone();
+    let written = [stdout.clone(), stderr.clone()];
     let watched = shared.io.spawn(async move {
         let exit = tokio::select! {
             biased;
@@ -225,15 +229,20 @@ impl<W: Write> Write for TerminalLines<W> {
 fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> Session {
     let surroundings = Arc::clone(&container.environment.surroundings);
     let pipe = || tokio::io::duplex(TOOL_BUFFER);
-    let ((client_in, own_in), (own_out, client_out), (own_err, client_err)) = (pipe(), pipe(), pipe());
-    let (has_stdin, has_terminal) = (spec.stdin, spec.tty);
+    let (client_in, own_in) = pipe();
+    let (own_out, client_out) = pipe();
+    let (own_err, client_err) = pipe();
+    let has_stdin = spec.stdin;
+    let has_terminal = spec.tty;
     let run = tokio::task::spawn_blocking(move || {
         let mut stdin: Box<dyn std::io::Read> =
             if has_stdin { Box::new(SyncIoBridge::new(own_in)) } else { Box::new(std::io::empty()) };
-        let (mut stdout, mut stderr) = (SyncIoBridge::new(own_out), SyncIoBridge::new(own_err));
+        let mut stdout = SyncIoBridge::new(own_out);
+        let mut stderr = SyncIoBridge::new(own_err);
         let code = if has_terminal {
             // A terminal has one output. The errors, a line for each argument at most, come last.
-            let (mut screen, mut errors) = (TerminalLines(&mut stdout), Vec::<u8>::new());
+            let mut screen = TerminalLines(&mut stdout);
+            let mut errors = Vec::<u8>::new();
             let code = tool.run(&surroundings.mounts, &mut *stdin, &mut screen, &mut errors);
             let _ = screen.write_all(&errors);
             code
@@ -260,7 +269,8 @@ fn attach(container: &Arc<Container>, spec: &SessionSpec) -> Session {
             Box::pin(FromGuest(flow)) as ByteReader
         })
     };
-    let (stdout, stderr) = (watch(LogStream::Stdout, spec.stdout), watch(LogStream::Stderr, spec.stderr));
+    let stdout = watch(LogStream::Stdout, spec.stdout);
+    let stderr = watch(LogStream::Stderr, spec.stderr);
     let container = Arc::clone(container);
     let stdin = spec.stdin.then(|| match &container.input {
         Some(Input { flow, writers: Writers::First }) => Box::pin(ToGuest(flow.clone())) as ByteWriter,

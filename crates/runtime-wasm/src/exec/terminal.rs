@@ -191,7 +191,9 @@ mod tests {
 
     impl Typing {
         fn new() -> Self {
-            let (to_guest, shown, ending) = (Flow::default(), Flow::default(), watch::Sender::new(Ending::No));
+            let to_guest = Flow::default();
+            let shown = Flow::default();
+            let ending = watch::Sender::new(Ending::No);
             let screen = Screen::Client(GuestOut { flow: shown.clone(), terminal: true });
             let keyboard = Keyboard::only(Terminal::new(to_guest.clone(), screen, ending.clone()));
             Self { to_guest, shown, ending, keyboard }

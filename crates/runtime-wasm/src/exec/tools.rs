@@ -87,7 +87,9 @@ impl Tool {
 
 /// `tar`'s arguments as far as `kubectl cp` gives them.
 fn tar(arguments: &[String]) -> Result<Tool, String> {
-    let (mut mode, mut folder, mut paths) = (None, ".".to_owned(), Vec::new());
+    let mut mode = None;
+    let mut folder = ".".to_owned();
+    let mut paths = Vec::new();
     let mut rest = arguments.iter();
     let mut first = true;
     while let Some(argument) = rest.next() {
@@ -253,7 +255,8 @@ fn mode_of(found: &cap_std::fs::Metadata) -> u32 {
 }
 
 fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()> {
-    let (base, found) = (guest_path(mounts, folder), locate(mounts, folder)?);
+    let base = guest_path(mounts, folder);
+    let found = locate(mounts, folder)?;
     if found.read_only {
         return Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, format!("{folder}: read-only file system")));
     }
@@ -390,16 +393,20 @@ mod tests {
         use crate::volume::{NodeFiles, PodDir};
 
         let dir = tempfile::tempdir().unwrap();
-        let (home, pod, mut node) = (dir.path(), PodDir(dir.path().join("data/pod")), NodeFiles::default());
+        let home = dir.path();
+        let pod = PodDir(dir.path().join("data/pod"));
+        let mut node = NodeFiles::default();
         pod.create().unwrap();
         std::fs::write(home.join("data/token"), "marker").unwrap();
         std::os::unix::fs::symlink("data", home.join("link")).unwrap();
-        let (path, protected) = (home.to_str().unwrap().to_owned(), vec![home.join("data")]);
+        let path = home.to_str().unwrap().to_owned();
+        let protected = vec![home.join("data")];
         node.note(
             "home",
             &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None, size_limit: None },
         );
-        let (volume, path) = ("home".to_owned(), "/host".to_owned());
+        let volume = "home".to_owned();
+        let path = "/host".to_owned();
         let mounts = vec![Mount { volume, path, sub_path: None, read_only: false, propagation: Propagation::None }];
         let id = ContainerId { pod: "uid".into(), container: "web".to_owned(), instance: 0 };
         let prepared = pod.prepare(&ContainerSpec { mounts, ..ContainerSpec::new(id, "web") }, &node).unwrap();
@@ -411,7 +418,8 @@ mod tests {
     }
 
     fn run(mounts: &Mounts, text: &str, mut stdin: &[u8]) -> (i32, Vec<u8>, String) {
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let tool = Tool::of(&command(text)).unwrap().unwrap();
         let code = tool.run(mounts, &mut stdin, &mut out, &mut err);
         (code, out, String::from_utf8(err).unwrap())
@@ -471,9 +479,11 @@ mod tests {
     #[test]
     fn a_name_of_too_many_levels_or_bytes_is_refused() {
         let (_dir, mounts) = volume(false);
-        let (deep, long) = (["a"; DEPTH_MAX + 1].join("/"), "a".repeat(HEADERS_MAX as usize));
+        let deep = ["a"; DEPTH_MAX + 1].join("/");
+        let long = "a".repeat(HEADERS_MAX as usize);
         for (name, why) in [(deep, "too deep"), (long, "the headers of a member are too long")] {
-            let (mut archive, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+            let mut archive = tar::Builder::new(Vec::new());
+            let mut header = tar::Header::new_gnu();
             header.set_size(0);
             header.set_mode(0o644);
             archive.append_data(&mut header, name, io::empty()).unwrap();

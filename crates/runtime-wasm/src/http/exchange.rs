@@ -340,7 +340,8 @@ mod tests {
     #[test]
     fn a_request_that_comes_with_the_end_of_an_answer_is_answered() {
         const REQUESTS: usize = 100;
-        let (exchanges, client) = (Arc::<Exchanges>::default(), Eager::default());
+        let exchanges = Arc::<Exchanges>::default();
+        let client = Eager::default();
         let answers = Arc::clone(&client.answers);
         let service = service_fn(|request: Request<Incoming>| {
             let response = Response::new(Late(0).map_err(|never| match never {}).boxed_unsync());
@@ -364,7 +365,8 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(1024);
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(server), service));
         client.write_all(b"POST / HTTP/1.1\r\nhost: web\r\ncontent-length: 10\r\n\r\n").await.unwrap();
-        let (began, mut answer) = (Instant::now(), String::new());
+        let began = Instant::now();
+        let mut answer = String::new();
         let closed = timeout(Duration::from_hours(1), client.read_to_string(&mut answer)).await;
         assert!(closed.is_ok() && answer.ends_with("hello"), "{closed:?}: {answer}");
         assert_eq!(began.elapsed().as_secs(), 60);

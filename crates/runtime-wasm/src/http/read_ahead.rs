@@ -84,14 +84,16 @@ impl AsyncRead for Line {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut inner = lock(&self.0);
         if inner.from == inner.to && !inner.ended {
-            (inner.from, inner.to) = (0, 0);
+            inner.from = 0;
+            inner.to = 0;
             ready!(inner.poll_fill(cx))?;
         }
         let count = buffer.remaining().min(inner.to - inner.from);
         buffer.put_slice(&inner.bytes[inner.from..inner.from + count]);
         inner.from += count;
         if inner.from == inner.to {
-            (inner.from, inner.to) = (0, 0);
+            inner.from = 0;
+            inner.to = 0;
         }
         Poll::Ready(Ok(()))
     }

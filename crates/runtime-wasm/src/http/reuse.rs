@@ -431,7 +431,8 @@ impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
                 has_worked = true;
                 continue;
             }
-            (self.used_up, self.ended) = (0, 0);
+            self.used_up = 0;
+            self.ended = 0;
             if self.worker.waits.swap(true, Ordering::AcqRel) {
                 if has_worked && self.crowded > 0 {
                     cx.waker().wake_by_ref();
@@ -617,7 +618,8 @@ mod tests {
 
     #[test]
     fn a_request_waits_for_an_instance_that_is_free_and_another_is_made_where_none_is() {
-        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let pool = Pool::default();
+        let worker = Arc::<Worker>::default();
         let (_first, short) = pool.ask(request());
         assert!(short);
         assert!(takes(&pool, &worker).is_some() && takes(&pool, &worker).is_none());
@@ -632,7 +634,8 @@ mod tests {
 
     #[test]
     fn a_busy_instance_asks_for_another_only_once_after_each_request() {
-        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let pool = Pool::default();
+        let worker = Arc::<Worker>::default();
         let _tickets = [(); 3].map(|()| pool.ask(request()));
         for _ in 0..2 {
             assert!(takes(&pool, &worker).is_some());
@@ -645,7 +648,8 @@ mod tests {
 
     #[test]
     fn an_instance_is_at_sixteen_requests_and_answers_so_many_in_its_life() {
-        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let pool = Pool::default();
+        let worker = Arc::<Worker>::default();
         let mut tickets = Vec::new();
         for number in 1..=REQUESTS_MAX + 1 {
             if tickets.len() == AT_ONCE_MAX {
@@ -667,7 +671,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_instance_whose_client_goes_away_ends_with_its_last_request() {
-        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let pool = Pool::default();
+        let worker = Arc::<Worker>::default();
         let (gone, _) = pool.ask(request());
         let (mut other, _) = pool.ask(request());
         assert!(takes(&pool, &worker).is_some() && takes(&pool, &worker).is_some());
@@ -680,7 +685,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_tasks_of_an_answered_request_get_their_time_and_the_log_tells_of_their_end() {
-        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let pool = Pool::default();
+        let worker = Arc::<Worker>::default();
         let (gone, _) = pool.ask(request());
         assert!(takes(&pool, &worker).is_some());
         worker.has_answered.store(true, Ordering::Release);
@@ -692,14 +698,16 @@ mod tests {
 
     #[test]
     fn a_request_whose_client_goes_away_before_it_is_taken_is_left_out() {
-        let (pool, worker) = (Pool::default(), Arc::<Worker>::default());
+        let pool = Pool::default();
+        let worker = Arc::<Worker>::default();
         drop(pool.ask(request()));
         assert!(takes(&pool, &worker).is_none() && !worker.is_closed());
     }
 
     #[test]
     fn a_request_is_somebody_elses_where_the_instance_that_was_free_is_at_work_for_longer() {
-        let (service, worker) = (Arc::<Counted>::default(), Arc::<Worker>::default());
+        let service = Arc::<Counted>::default();
+        let worker = Arc::<Worker>::default();
         assert!(takes(&service.pool, &worker).is_none());
         assert!(!service.pool.ask(request()).1);
         let guest = poll_fn(|cx| {

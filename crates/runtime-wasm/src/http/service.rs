@@ -261,7 +261,8 @@ impl Service {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let service = service_fn(|request: Request<Incoming>| {
-            let (service, exchange) = (Arc::clone(&self), exchanges.begin(&request));
+            let service = Arc::clone(&self);
+            let exchange = exchanges.begin(&request);
             let request = request.map(|body| exchanges.request(Source::Connection(body)));
             // Boxed, because only an `Unpin` connection gives its stream back.
             Box::pin(async move { Ok::<_, Infallible>(exchange.response(service.respond(request, from).await)) })
@@ -401,7 +402,8 @@ impl Service {
         let Some(permit) = permit else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down\n");
         };
-        let (code, outcome) = (self.container.program.code(), Outcome::of(self, &request));
+        let code = self.container.program.code();
+        let outcome = Outcome::of(self, &request);
         let (sender, receiver) = oneshot::channel();
         let store = match self.container.store(&code, &self.shared) {
             Ok(store) => store,

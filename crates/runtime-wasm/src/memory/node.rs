@@ -113,12 +113,14 @@ impl NodeMemory {
     /// Kills the guests furthest above their requests until `bytes` more will fit. If the turn would come to `growing`, it kills
     /// none and returns false.
     fn make_room(&self, growing: Option<&MemoryAccount>, bytes: u64) -> bool {
-        let (killable, limit) = (self.killable(), self.limit());
+        let killable = self.killable();
+        let limit = self.limit();
         let mut missing = self.used.load(Ordering::Relaxed).saturating_add(bytes).saturating_sub(limit);
         let own_excess = growing.map(MemoryAccount::excess);
         let mut candidates = Vec::new();
         for account in killable.iter().filter_map(Weak::upgrade) {
-            let (used, excess) = (account.used(), account.excess());
+            let used = account.used();
+            let excess = account.excess();
             if account.killed().is_some() {
                 missing = missing.saturating_sub(used);
             } else if used > 0
@@ -166,7 +168,9 @@ mod tests {
     #[test]
     fn the_guest_furthest_above_its_request_gives_way_and_the_growing_one_waits_for_its_memory() {
         let node = Arc::new(NodeMemory::new(100));
-        let (large, hog, small) = (guest(&node, 55, 60), guest(&node, 0, 30), guest(&node, 0, 10));
+        let large = guest(&node, 55, 60);
+        let hog = guest(&node, 0, 30);
+        let small = guest(&node, 0, 10);
         for _ in 0..2 {
             assert_eq!(small.grow(1, false), Err(MemoryExceeded::Reclaiming { limit: 100 }));
         }
@@ -178,7 +182,9 @@ mod tests {
     #[test]
     fn no_guest_is_killed_for_a_growth_that_fails_anyway() {
         let node = Arc::new(NodeMemory::new(100));
-        let (within, above, growing) = (guest(&node, 80, 80), guest(&node, 0, 20), guest(&node, 30, 0));
+        let within = guest(&node, 80, 80);
+        let above = guest(&node, 0, 20);
+        let growing = guest(&node, 30, 0);
         assert_eq!(growing.grow(30, false), Err(MemoryExceeded::Node { limit: 100 }));
         assert_eq!((within.killed(), above.killed()), (None, None));
     }
@@ -186,14 +192,16 @@ mod tests {
     #[test]
     fn the_buffers_of_a_connection_need_not_wait_for_the_victim() {
         let node = Arc::new(NodeMemory::new(100));
-        let (hog, server) = (guest(&node, 0, 90), guest(&node, 0, 10));
+        let hog = guest(&node, 0, 90);
+        let server = guest(&node, 0, 10);
         assert!(server.hold(5).is_ok() && hog.killed().is_some());
     }
 
     #[test]
     fn the_limit_falls_and_rises_with_the_room_that_other_programs_leave() {
         let node = Arc::new(NodeMemory::new(768 * MIB));
-        let (hog, small) = (guest(&node, 0, 600 * MIB), guest(&node, 0, 10 * MIB));
+        let hog = guest(&node, 0, 600 * MIB);
+        let small = guest(&node, 0, 10 * MIB);
         node.follow_machine(1_024 * MIB, 900 * MIB, 100 * MIB);
         assert_eq!((node.available(), hog.killed()), (158 * MIB, None));
         // The hog has touched no page yet, and its pages no longer fit.

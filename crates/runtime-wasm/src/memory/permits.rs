@@ -90,7 +90,8 @@ mod tests {
     #[tokio::test]
     async fn a_service_that_takes_all_that_it_may_leaves_room_for_others() {
         let node = Arc::new(Permits::new(4));
-        let (greedy, other) = (Instances::new(&node), Instances::new(&node));
+        let greedy = Instances::new(&node);
+        let other = Instances::new(&node);
         let taken = taken(&greedy);
         assert_eq!((taken.len(), node.free.available_permits()), (2, 2));
         assert!(other.acquire().await.is_some());

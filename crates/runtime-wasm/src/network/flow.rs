@@ -370,8 +370,8 @@ mod tests {
     #[tokio::test]
     async fn what_a_guest_writes_arrives_in_order_however_slowly_it_is_read() {
         let flow = Flow::default();
-        let (mut out, mut client) =
-            (GuestOut { flow: flow.clone(), terminal: false }, FromGuest(flow.clone()).compat());
+        let mut out = GuestOut { flow: flow.clone(), terminal: false };
+        let mut client = FromGuest(flow.clone()).compat();
         let sent: Vec<u8> = (0..3 * CAPACITY).map(|number| number as u8).collect();
         let expected = sent.clone();
         let writer = tokio::spawn(async move {

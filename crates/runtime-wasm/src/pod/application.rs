@@ -47,10 +47,14 @@ impl PodWorker {
         mut account: Account,
         metering: Metering,
     ) -> Result<Container, String> {
-        let (shared, env) = (&self.shared, environment(spec, sandbox, &[]));
+        let shared = &self.shared;
+        let env = environment(spec, sandbox, &[]);
         let dir = self.dir()?;
         let mounts = Arc::clone(&prepared.mounts);
-        let (own, wanted, stored, variables) = (Arc::clone(shared), spec.clone(), image.clone(), env.clone());
+        let own = Arc::clone(shared);
+        let wanted = spec.clone();
+        let stored = image.clone();
+        let variables = env.clone();
         let application = blocking(move || {
             let loaded = load(&own, &stored, &wanted, &variables, &dir, &mounts);
             loaded.map_err(|why| format!("image {:?}: {why:.SENTENCE_CHARS_MAX$}", wanted.image))
@@ -64,7 +68,8 @@ impl PodWorker {
         let missing: BTreeSet<String> = programs.iter().flat_map(|program| program.code().missing.clone()).collect();
         self.report_missing(spec, &Vec::from_iter(missing));
 
-        let (account, outputs) = (Arc::new(account), Arc::new(Outputs::new(spec.terminal.tty)));
+        let account = Arc::new(account);
+        let outputs = Arc::new(Outputs::new(spec.terminal.tty));
         let platform = Arc::new(Platform::new(&shared.host, spec, &outputs, None)?);
         for (number, sentence) in application.ignored.iter().enumerate() {
             let message = format!("{sentence:.SENTENCE_CHARS_MAX$}");
@@ -103,7 +108,9 @@ impl PodWorker {
             let component = container(Arc::clone(program), own, name, env, Arc::new(mounts), Vec::new(), states);
             components.push(Arc::new(component));
         }
-        let (first, name, mounts) = (Arc::clone(&programs[0]), spec.id.container.clone(), Arc::clone(&prepared.mounts));
+        let first = Arc::clone(&programs[0]);
+        let name = spec.id.container.clone();
+        let mounts = Arc::clone(&prepared.mounts);
         let whole = container(first, platform, name, env, mounts, application.ports, None);
         Ok(whole.with_application(Assembly { routing, components }))
     }

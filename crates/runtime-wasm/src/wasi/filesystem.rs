@@ -145,7 +145,8 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
         ($name:literal $function:ident($($argument:ident: $type:ty),*) $($rest:tt)*) => {
             types.func_wrap_async(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
                 Box::new(async move {
-                    let (mut call, guest) = (Call::default(), store.data_mut());
+                    let mut call = Call::default();
+                    let guest = store.data_mut();
                     let result = match arguments!(call, guest, ($($argument),*) $($rest)*) {
                         Ok(($($argument,)*)) => guest.filesystem().$function($($argument),*).await.map_err(|error| error.downcast()),
                         Err(error) => Err(code_or_trap(guest, wasi2_code, error)),
@@ -213,7 +214,8 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
         ($name:literal $function:ident($($argument:ident: $type:ty),*) $($rest:tt)*) => {
             types.func_wrap_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
                 Box::pin(async move {
-                    let (mut call, files) = (Call::default(), store.with_getter::<WasiFilesystem>(Guest::filesystem));
+                    let mut call = Call::default();
+                    let files = store.with_getter::<WasiFilesystem>(Guest::filesystem);
                     let arguments = store.with(|mut store| {
                         let guest = store.data_mut();
                         arguments!(call, guest, ($($argument),*) $($rest)*)

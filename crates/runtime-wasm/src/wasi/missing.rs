@@ -33,7 +33,8 @@ pub(crate) fn trap_in_module<T: 'static>(
     let mut missing = Vec::new();
     linker.allow_shadowing(false);
     for import in module.imports() {
-        let (name, why) = (format!("{}::{}", import.module(), import.name()), offers::why_not_module(import.module()));
+        let name = format!("{}::{}", import.module(), import.name());
+        let why = offers::why_not_module(import.module());
         let ExternType::Func(ty) = import.ty() else { bail!("it imports {name}, which is no function: {why}") };
         let told = name.clone();
         // A linker lists no names, but it refuses to define one twice.

@@ -168,7 +168,8 @@ pub(crate) fn is_well_known(import: &str) -> bool {
 
 fn of_component(binary: &[u8]) -> Option<Vec<String>> {
     let mut validator = Validator::new_with_features(WasmFeatures::all());
-    let (mut depth, mut names) = (0_u32, Vec::new());
+    let mut depth = 0_u32;
+    let mut names = Vec::new();
     let mut types = None;
     for payload in Parser::new(0).parse_all(binary) {
         let payload = payload.ok()?;
@@ -256,7 +257,8 @@ fn split(name: &str) -> (&str, &str) {
 
 /// Whether two names are the same, apart from compatible versions.
 pub(crate) fn satisfies(offered: &str, wanted: &str) -> bool {
-    let ((path, version), (wanted_path, wanted_version)) = (split(offered), split(wanted));
+    let (path, version) = split(offered);
+    let (wanted_path, wanted_version) = split(wanted);
     let is_compatible = || compatible_part(version).is_some_and(|part| compatible_part(wanted_version) == Some(part));
     path == wanted_path && (version == wanted_version || is_compatible())
 }

@@ -84,7 +84,8 @@ fn space_comes_back_when_a_file_has_lost_its_last_name_and_its_last_descriptor()
 fn the_files_from_before_a_restart_count_at_any_depth_and_each_only_once() {
     let state = tempfile::tempdir().unwrap();
     let volume = state.path().join(format!("pods/{POD}/volumes/v"));
-    let (deep, outer) = (volume.join("deep"), volume.join("outer"));
+    let deep = volume.join("deep");
+    let outer = volume.join("outer");
     fs::create_dir_all(&deep).unwrap();
     fs::write(deep.join("file"), vec![1; 2 << 20]).unwrap();
     for _ in 0..30 {

@@ -109,7 +109,8 @@ fn an_image_without_an_entry_point_runs_its_only_module_or_needs_a_command() {
 
 #[test]
 fn a_link_of_an_image_leads_the_node_to_no_folder_of_the_machine() {
-    let (world, outside) = (World::new(), tempfile::tempdir().unwrap());
+    let world = World::new();
+    let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
     let layer = tar(&[("a.wasm", &module(1)), ("dev", target.as_bytes()), (&format!("{}/file", &target[1..]), b"")]);
     world.runtime.import("app", &archive(&json!({}), &[layer])).unwrap();
@@ -119,16 +120,19 @@ fn a_link_of_an_image_leads_the_node_to_no_folder_of_the_machine() {
 
 #[test]
 fn the_files_outlast_a_restart_and_go_with_the_last_name() {
-    let (state, mut options) = (tempfile::tempdir().unwrap(), WasmOptions::default());
+    let state = tempfile::tempdir().unwrap();
+    let mut options = WasmOptions::default();
     options.state_dir = Some(state.path().to_owned());
-    let (world, files) = (World::with(options.clone()), state.path().join("images/files"));
+    let world = World::with(options.clone());
+    let files = state.path().join("images/files");
     for name in ["app", "same"] {
         world.runtime.import(name, &furnished()).unwrap();
     }
     assert_eq!(run(&world, 0, &["migrate.wasm"]), Ok(22));
     world.end();
     std::fs::create_dir(files.join("left-by-a-killed-import")).unwrap();
-    let (world, count) = (World::with(options), || std::fs::read_dir(&files).unwrap().count());
+    let world = World::with(options);
+    let count = || std::fs::read_dir(&files).unwrap().count();
     assert!(world.runtime.remove("same").unwrap());
     assert_eq!((run(&world, 1, &["migrate.wasm"]), count()), (Ok(22), 1));
     assert!(world.runtime.remove("app").unwrap());

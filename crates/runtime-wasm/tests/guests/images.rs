@@ -18,7 +18,8 @@ fn pulled(world: &World, image: &str) -> ImageInfo {
 
 #[test]
 fn an_image_for_wasi_runs_the_file_that_it_names_with_its_arguments() {
-    let (world, registry) = (World::new(), Registry::start());
+    let world = World::new();
+    let registry = Registry::start();
     let module = wat::parse_str(r#"(module (import "wasi_snapshot_preview1" "args_sizes_get" (func $sizes (param i32 i32) (result i32)))
         (import "wasi_snapshot_preview1" "proc_exit" (func $exit (param i32))) (memory (export "memory") 1)
         (func (export "_start") (drop (call $sizes (i32.const 0) (i32.const 4))) (call $exit (i32.load (i32.const 0)))))"#)
@@ -43,7 +44,8 @@ fn an_image_for_wasi_runs_the_file_that_it_names_with_its_arguments() {
 
 #[test]
 fn images_that_were_fetched_can_be_removed_and_imported_ones_are_not_told_of() {
-    let (world, registry) = (World::new(), Registry::start());
+    let world = World::new();
+    let registry = Registry::start();
     registry.image("web", (WASM_CONFIG, b"{}".to_vec()), ("application/wasm", MODULE));
     world.runtime.import("own:1", MODULE).unwrap();
     let info = pulled(&world, &format!("{}/web:v1", registry.host));
@@ -65,9 +67,11 @@ fn images_that_were_fetched_can_be_removed_and_imported_ones_are_not_told_of() {
 
 #[test]
 fn compiled_code_goes_with_a_replaced_image_and_without_any_image() {
-    let (state, mut options) = (tempfile::tempdir().unwrap(), WasmOptions::default());
+    let state = tempfile::tempdir().unwrap();
+    let mut options = WasmOptions::default();
     options.state_dir = Some(state.path().to_owned());
-    let (world, compiled) = (World::with(options), state.path().join("compiled"));
+    let world = World::with(options);
+    let compiled = state.path().join("compiled");
     for instance in 0..2 {
         let module = format!(r#"(module (memory {instance}) (func (export "_start")))"#);
         world.run(&module, |spec| spec.id.instance = instance);

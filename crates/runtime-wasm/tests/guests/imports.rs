@@ -56,7 +56,8 @@ fn a_module_that_imports_a_memory_is_refused_with_its_name() {
 
 #[test]
 fn a_component_runs_until_it_calls_a_missing_interface() {
-    let (world, old) = (World::new(), importing("wasi:filesystem/types@0.1.0"));
+    let world = World::new();
+    let old = importing("wasi:filesystem/types@0.1.0");
     assert_eq!(world.run(&command(&old, ""), |_| {}).code, 0);
     assert_eq!(reported(&world), "wasi:filesystem/types@0.1.0");
     assert_eq!(world.runtime.inspect("guest").unwrap().unwrap().missing_imports, ["wasi:filesystem/types@0.1.0"]);

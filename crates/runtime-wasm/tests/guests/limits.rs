@@ -21,7 +21,8 @@ fn grows(steps: u32) -> String {
 
 /// Returns from a recursion of this depth, with about 100 bytes a level.
 fn recurses(depth: u32, padding: &str) -> String {
-    let (types, values) = ("i64 ".repeat(12), "(local.get 1) ".repeat(12));
+    let types = "i64 ".repeat(12);
+    let values = "(local.get 1) ".repeat(12);
     format!(
         r#"(module (func $down (param i32 {types}) (result i32)
                 (if (result i32) (local.get 0)
@@ -64,7 +65,8 @@ fn a_garbage_collected_guest_keeps_half_its_limit_alive_and_is_oom_killed_beyond
     let world = World::new();
     let run = |mebibytes, keeps, instance| {
         world.run(&allocates(mebibytes, keeps), |spec| {
-            (spec.limits.memory, spec.id.instance) = (Some(16 << 20), instance);
+            spec.limits.memory = Some(16 << 20);
+            spec.id.instance = instance;
         })
     };
     assert_eq!((run(8, true, 0).code, run(64, false, 1).code), (0, 0));
@@ -74,7 +76,8 @@ fn a_garbage_collected_guest_keeps_half_its_limit_alive_and_is_oom_killed_beyond
 
 #[test]
 fn a_module_may_have_two_memories_which_both_count() {
-    let (world, module) = (World::new(), r#"(module (memory 16) (memory 16) (func (export "_start")))"#);
+    let world = World::new();
+    let module = r#"(module (memory 16) (memory 16) (func (export "_start")))"#;
     assert_eq!(world.run(module, |spec| spec.limits.memory = Some(2 << 20)).code, 0);
     let exit = world.run(module, |spec| (spec.limits.memory, spec.id.instance) = (Some(3 << 19), 1));
     assert_eq!(exit.reason.as_deref(), Some("OOMKilled"));
@@ -249,7 +252,8 @@ fn they_have_it_by_their_requests() {
         };
         (0..3).map(launch).collect()
     };
-    let (asks, asks_not) = (launch("asks", 1_000), launch("asks-not", 0));
+    let asks = launch("asks", 1_000);
+    let asks_not = launch("asks-not", 0);
     for id in &asks {
         assert_eq!(world.exit(id).code, 0);
     }

@@ -66,10 +66,8 @@ fn a_write_to_a_mounted_file_reaches_its_volume_or_fails() {
     for program in PROGRAMS {
         let node = tempfile::tempdir().unwrap();
         fs::write(node.path().join("single"), "").unwrap();
-        let (own, word) = (
-            format!("own-{program}"),
-            VolumeFile { path: "a".into(), contents: "blue".into(), mode: 0o644, owner: None },
-        );
+        let own = format!("own-{program}");
+        let word = VolumeFile { path: "a".into(), contents: "blue".into(), mode: 0o644, owner: None };
         write(&world, &own, VolumeSource::EmptyDir { size_limit: None, in_memory: false });
         write(&world, "given", VolumeSource::Files(vec![word]));
         write(&world, "claim", host_path(&node.path().join("claim"), &[]));
@@ -163,13 +161,15 @@ fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
 #[needs_wasm_targets]
 #[test]
 fn a_guest_that_swaps_links_gets_no_other_guest_into_a_protected_folder() {
-    let (world, node) = (world(), tempfile::tempdir().unwrap());
+    let world = world();
+    let node = tempfile::tempdir().unwrap();
     fs::create_dir(node.path().join("data")).unwrap();
     fs::write(node.path().join("data/secret"), "marker").unwrap();
     write(&world, "home", host_path(node.path(), &[node.path().join("data")]));
     let start = |container: &str, args: &[&str]| {
         let id = ContainerId { pod: POD.into(), container: container.to_owned(), instance: 0 };
-        let (args, mounts) = (args.iter().map(|arg| (*arg).to_owned()).collect(), vec![mount("home", "/data")]);
+        let args = args.iter().map(|arg| (*arg).to_owned()).collect();
+        let mounts = vec![mount("home", "/data")];
         world.create(ContainerSpec { id: id.clone(), args, mounts, ..spec("wasi2") }).unwrap();
         world.start(&id).unwrap();
         id

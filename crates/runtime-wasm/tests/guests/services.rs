@@ -55,7 +55,8 @@ fn speak(mut stream: ByteStream, request: &str) -> String {
         while sent < request.len() {
             sent += poll_fn(|cx| stream.as_mut().poll_write(cx, &request.as_bytes()[sent..])).await.unwrap();
         }
-        let (mut answer, mut buffer) = (Vec::new(), [0; 4096]);
+        let mut answer = Vec::new();
+        let mut buffer = [0; 4096];
         loop {
             match poll_fn(|cx| stream.as_mut().poll_read(cx, &mut buffer)).await.unwrap() {
                 0 => break String::from_utf8(answer).unwrap(),

@@ -19,7 +19,8 @@ impl WasiView for Bare {
 }
 
 async fn output_under_wasmtime(program: &[u8]) -> wasmtime::Result<String> {
-    let (engine, output) = (Engine::default(), MemoryOutputPipe::new(64 << 10));
+    let engine = Engine::default();
+    let output = MemoryOutputPipe::new(64 << 10);
     let mut linker = Linker::new(&engine);
     wasmtime_wasi::p2::add_to_linker_async(&mut linker)?;
     let wasi = WasiCtx::builder().inherit_network().allow_tcp(true).allow_udp(true).stdout(output.clone()).build();
@@ -32,7 +33,8 @@ async fn output_under_wasmtime(program: &[u8]) -> wasmtime::Result<String> {
 #[needs_wasm_targets]
 #[test]
 fn sockets_behave_as_under_wasmtime() {
-    let (program, world) = (build("socket_behaviours"), World::new());
+    let program = build("socket_behaviours");
+    let world = World::new();
     let theirs = tokio::runtime::Runtime::new().unwrap().block_on(output_under_wasmtime(&program)).unwrap();
     for line in
         ["first write: Ok(1)\n  later writes: Err(BrokenPipe)", "closing: Ok", "connecting: Ok", "datagrams: Ok"]

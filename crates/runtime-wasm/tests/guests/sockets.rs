@@ -54,7 +54,8 @@ fn start_with(world: &World, pod: &str, container: &str, args: &[&str], limits: 
 fn run(world: &World, pod: &str, container: &str, args: &[&str]) -> String {
     let id = start(world, pod, container, args);
     let exit = world.exit(&id);
-    let (said, complained) = (world.log(&id, "stdout"), world.log(&id, "stderr"));
+    let said = world.log(&id, "stdout");
+    let complained = world.log(&id, "stderr");
     let expected = i32::from(said.starts_with("error "));
     assert_eq!(exit.code, expected, "{said:?}, {complained:?}, {exit:?}");
     said
@@ -70,7 +71,8 @@ fn serving(world: &World, pod: &str, container: &str, args: &[&str]) -> Containe
 #[needs_wasm_targets]
 #[test]
 fn a_client_that_a_shared_sandbox_accepts_before_the_guest_listens_is_answered() {
-    let (world, pod) = (world(), "7d1f5f2e-0000-4000-8000-000000000003");
+    let world = world();
+    let pod = "7d1f5f2e-0000-4000-8000-000000000003";
     world.send(RuntimeCommand::CreateSandbox(Sandbox::new(RuntimeKind::Container, pod.into(), [10, 42, 0, 7].into())));
     serving(&world, pod, "main", &["serve", "0.0.0.0:7000"]);
     let client = world.host.first_client.lock().unwrap().take().unwrap();

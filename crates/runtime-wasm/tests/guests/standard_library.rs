@@ -95,7 +95,8 @@ fn check_with(own: VolumeSource) {
     let id = spec.id.clone();
     world.create(spec).unwrap();
     world.start(&id).unwrap();
-    let (exit, printed) = (world.exit(&id), world.log(&id, "stdout"));
+    let exit = world.exit(&id);
+    let printed = world.log(&id, "stdout");
     assert_eq!((exit.code, exit.message.as_deref()), (200, Some("done")), "{printed}");
     assert_eq!(printed.split_once("drawn").unwrap().0, PRINTED);
 }

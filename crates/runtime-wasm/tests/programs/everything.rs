@@ -63,7 +63,8 @@ fn main() {
     println!("given stays: {:?}", fs::remove_file("/given/sub/word").map_err(|error| error.raw_os_error()));
     println!("no folder: {:?}", fs::File::create("/own/x/y").map_err(|error| error.raw_os_error()).is_err());
 
-    let (before, wall) = (Instant::now(), SystemTime::now());
+    let before = Instant::now();
+    let wall = SystemTime::now();
     let wait = std::env::var("WAIT").map_or(0, |wait| wait.parse().unwrap());
     std::thread::sleep(Duration::from_secs(wait));
     println!("slept {} s, {} s by the wall", before.elapsed().as_secs(), wall.elapsed().unwrap().as_secs());

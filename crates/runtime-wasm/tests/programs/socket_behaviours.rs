@@ -78,8 +78,11 @@ fn connecting() -> io::Result<()> {
 }
 
 fn datagrams() -> io::Result<()> {
-    let (one, other, mut room) = (UdpSocket::bind(ANY)?, UdpSocket::bind(ANY)?, [0; 4]);
-    let (from, to): (SocketAddr, _) = (one.local_addr()?, other.local_addr()?);
+    let one = UdpSocket::bind(ANY)?;
+    let other = UdpSocket::bind(ANY)?;
+    let mut room = [0; 4];
+    let from: SocketAddr = one.local_addr()?;
+    let to = other.local_addr()?;
     show("a datagram port that is taken", UdpSocket::bind(to).map(drop));
     show("a datagram without a peer", one.send(b"x"));
     show("a datagram that is too large", one.send_to(&vec![0; 70_000], to));

@@ -167,7 +167,9 @@ impl Mounts {
         let mut left: Vec<OsString> = enters.then(|| ".".into()).into_iter().collect();
         push_names(&mut left, path)?;
         let hidden = Hidden::of(&self.protected, access);
-        let (mut here, mut above, mut links) = (identity(&dir.dir_metadata()?), Vec::new(), 0);
+        let mut here = identity(&dir.dir_metadata()?);
+        let mut above = Vec::new();
+        let mut links = 0;
         while let Some(name) = left.pop() {
             let is_last = left.is_empty();
             if name == "." {

@@ -64,7 +64,8 @@ pub(super) fn copy(image: &Path, root: &Path) -> io::Result<()> {
         fs::create_dir(root.join(&folder))?;
         for entry in fs::read_dir(image.join(&folder))? {
             let entry = entry?;
-            let (path, kind) = (folder.join(entry.file_name()), entry.file_type()?);
+            let path = folder.join(entry.file_name());
+            let kind = entry.file_type()?;
             if kind.is_dir() {
                 folders.push(path);
             } else if kind.is_symlink() {

@@ -77,7 +77,8 @@ fn the_working_directory_comes_first_and_a_read_only_root_leaves_the_termination
     pod.write_volume("config", &VolumeSource::Files(vec![file("sub/a", "1")])).unwrap();
     let mut spec = spec(vec![mount("/config", None)]);
     let mut seen = |working_dir: &str, read_only_root| {
-        (spec.working_dir, spec.security.read_only_root) = (Some(working_dir.to_owned()), read_only_root);
+        spec.working_dir = Some(working_dir.to_owned());
+        spec.security.read_only_root = read_only_root;
         let shown = |preopen: &Preopen| format!("{}{}", preopen.guest, if preopen.read_only { ":ro" } else { "" });
         prepare(&pod, &spec).map(|prepared| prepared.mounts.preopens.iter().map(shown).collect::<Vec<_>>().join(" "))
     };
@@ -91,7 +92,8 @@ fn the_working_directory_comes_first_and_a_read_only_root_leaves_the_termination
 #[test]
 fn the_files_of_a_root_count_as_the_containers_storage_until_it_starts_again() {
     let dir = tempfile::tempdir().unwrap();
-    let (pod, mut spec) = (PodDir(dir.path().into()), spec(Vec::new()));
+    let pod = PodDir(dir.path().into());
+    let mut spec = spec(Vec::new());
     for instance in [0, 0, 1] {
         spec.id.instance = instance;
         let root = prepare(&pod, &spec).unwrap().mounts.preopens[0].folder.host.clone();
@@ -183,12 +185,14 @@ fn a_file_from_the_cluster_is_mounted_in_any_folder_and_keeps_its_contents() {
 #[test]
 fn no_field_of_a_pod_leads_to_a_protected_path() {
     let dir = tempfile::tempdir().unwrap();
-    let (home, pod) = (dir.path(), PodDir(dir.path().join("data/pod")));
+    let home = dir.path();
+    let pod = PodDir(dir.path().join("data/pod"));
     pod.create().unwrap();
     fs::write(home.join("data/token"), "marker").unwrap();
     std::os::unix::fs::symlink("data", home.join("link")).unwrap();
     let source = |path: PathBuf| {
-        let (path, protected) = (path.to_str().unwrap().to_owned(), vec![home.join("data")]);
+        let path = path.to_str().unwrap().to_owned();
+        let protected = vec![home.join("data")];
         VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None, size_limit: None }
     };
     let through_proc = format!("/proc/self/root{}/data", home.display());
@@ -220,7 +224,8 @@ fn no_field_of_a_pod_leads_to_a_protected_path() {
 #[test]
 fn a_backslash_in_a_manifest_makes_no_file_outside_the_root() {
     let dir = tempfile::tempdir().unwrap();
-    let (pod, path) = (PodDir(dir.path().join("pod")), r"/..\..\..\..\out");
+    let pod = PodDir(dir.path().join("pod"));
+    let path = r"/..\..\..\..\out";
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")])).unwrap();
     for spec in [
         spec(vec![mount(path, None)]),
@@ -246,10 +251,12 @@ fn a_key_that_differs_only_in_case_never_takes_the_place_of_another() {
 #[test]
 fn a_host_path_shows_its_files_but_no_protected_one_under_any_spelling() {
     let dir = tempfile::tempdir().unwrap();
-    let (home, mut node) = (dir.path(), NodeFiles::default());
+    let home = dir.path();
+    let mut node = NodeFiles::default();
     fs::write(home.join("key"), "secret").and_then(|()| fs::write(home.join("open"), "1")).unwrap();
     fs::hard_link(home.join("key"), home.join("alias")).unwrap();
-    let (path, protected) = (home.to_str().unwrap().into(), vec![home.join("key"), home.join("later")]);
+    let path = home.to_str().unwrap().into();
+    let protected = vec![home.join("key"), home.join("later")];
     node.note(
         "config",
         &VolumeSource::HostPath { path, expects: String::new(), protected, fs_group: None, size_limit: None },

@@ -35,7 +35,8 @@ impl Scheduler {
         let around = self.cluster.surroundings(pod);
         let cluster = &self.cluster;
         // The only node of a cluster gets every pod, and reports more exactly what it lacks.
-        let (runtimes, stored) = (cluster.runtimes(), view.object(&pod.key));
+        let runtimes = cluster.runtimes();
+        let stored = view.object(&pod.key);
         let stored = stored.filter(|_| !runtimes.is_empty() && cluster.nodes().len() > 1);
         let needs = stored.map(|stored| Needs::of(view, stored, &runtimes)).unwrap_or_default();
         let check = |node: &Node| {
@@ -50,8 +51,10 @@ impl Scheduler {
         }
         let total = cluster.nodes().len();
         let hurries = total > SAMPLE_MIN && !has_preferences(pod, &around) && !self.full_samples.take(self.now);
-        let (enough, mut untainted) = (sample(total), 0);
-        let (mut fit, mut refused) = (Vec::new(), Vec::new());
+        let enough = sample(total);
+        let mut untainted = 0;
+        let mut fit = Vec::new();
+        let mut refused = Vec::new();
         for node in cluster.nodes_from(Arc::clone(&self.next_node)) {
             if fit.len() >= enough || (hurries && untainted >= SAMPLE_IN_FLOOD) {
                 self.next_node = Arc::clone(&node.name);

@@ -40,7 +40,8 @@ fn difference(before: &View, now: &View) -> String {
     let mut found = Vec::new();
     for resource in before.resources().into_iter().chain(now.resources()) {
         for object in before.list(&resource, None).chain(now.list(&resource, None)) {
-            let (old, new) = (before.object(object.key()), now.object(object.key()));
+            let old = before.object(object.key());
+            let new = now.object(object.key());
             if old != new {
                 let text = |object: Option<&std::sync::Arc<Object>>| {
                     object.map_or("nothing".into(), |object| String::from_utf8_lossy(object.body()).into_owned())

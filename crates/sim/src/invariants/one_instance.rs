@@ -57,7 +57,8 @@ pub(super) fn changed(changes: &[Change]) -> Checked {
         if new.key().resource != PODS || old.metadata().uid != new.metadata().uid {
             continue;
         }
-        let (before, now) = (old.attribute("spec.nodeName"), new.attribute("spec.nodeName"));
+        let before = old.attribute("spec.nodeName");
+        let now = new.attribute("spec.nodeName");
         if !before.is_empty() && before != now {
             let why = format!("{} went from {before} to {now:?}", new.key());
             return Err(Broken { property: "one node of a pod", why });

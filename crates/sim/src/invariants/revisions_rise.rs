@@ -18,7 +18,8 @@ pub(super) fn check(before: Revision, view: &View, changes: &[Change]) -> Checke
                 view.revision()
             ));
         }
-        let (old, new) = (change.old.as_ref(), change.new.as_ref());
+        let old = change.old.as_ref();
+        let new = change.new.as_ref();
         if let Some(new) = new.filter(|new| new.revision() != change.revision) {
             return broken(format!("{} has revision {}, its change {}", new.key(), new.revision(), change.revision));
         }

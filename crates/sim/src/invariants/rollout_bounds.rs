@@ -87,7 +87,8 @@ impl RolloutBounds {
         let missing = replicas.saturating_sub(available + unavailable) as usize;
         let lost = self.lost.entry(uid.clone()).or_default();
         if active > replicas + surge || missing > lost.len() {
-            let (name, lost) = (&deployment.key().name, lost.len());
+            let name = &deployment.key().name;
+            let lost = lost.len();
             let why = format!(
                 "Deployment {name} has {active} pods, {available} of them available, and is to have {replicas} + {surge} - {unavailable}; \
                  nodes took {lost}"

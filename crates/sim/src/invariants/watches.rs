@@ -66,7 +66,8 @@ impl Topic {
             let Some(object) = change.object().filter(|object| object.key().resource == self.resource) else {
                 continue;
             };
-            let (namespace, name) = (object.key().namespace.to_string(), object.key().name.to_string());
+            let namespace = object.key().namespace.to_string();
+            let name = object.key().name.to_string();
             if self.namespace.as_ref().is_some_and(|wanted| *wanted != namespace) {
                 self.elsewhere.push((change.revision, before));
                 continue;
@@ -137,7 +138,8 @@ impl Topic {
             return Ok(());
         }
         let Some(next) = next else { return broken(format!("{kind} at {revision} never happened")) };
-        let (namespace, name) = (text(&metadata["namespace"]), text(&metadata["name"]));
+        let namespace = text(&metadata["namespace"]);
+        let name = text(&metadata["name"]);
         if (revision, &*kind, namespace, name) != (next.revision, next.kind, next.namespace.clone(), next.name.clone())
         {
             let name = &metadata["name"];
@@ -196,7 +198,8 @@ mod tests {
     }
 
     fn hear(frames: &[(&str, u64)]) -> Result<Cursor, Broken> {
-        let (topic, mut cursor) = (topic(), Cursor::default());
+        let topic = topic();
+        let mut cursor = Cursor::default();
         frames.iter().try_for_each(|(kind, revision)| topic.heard(&mut cursor, &frame(kind, *revision)))?;
         Ok(cursor)
     }
@@ -221,7 +224,8 @@ mod tests {
 
     #[test]
     fn a_revision_is_too_old_only_when_what_came_next_is_older_than_the_window() {
-        let (topic, cursor) = (topic(), hear(&[("ADDED", 3)]).unwrap());
+        let topic = topic();
+        let cursor = hear(&[("ADDED", 3)]).unwrap();
         let expired = |seconds| {
             topic.expired(cursor, Duration::from_secs(10), Timestamp::EPOCH + Duration::from_secs(seconds)).is_ok()
         };

@@ -199,7 +199,8 @@ impl Run<'_> {
             deployments.iter().map(|deployment| deployment["spec"]["replicas"].as_u64().unwrap_or_default()).sum();
         let nodes = self.c.running_nodes();
         let running: usize = nodes.iter().map(|node| self.c.running_containers(node)).sum();
-        let (pods, containers) = (self.c.show("pods"), self.c.show_containers());
+        let pods = self.c.show("pods");
+        let containers = self.c.show_containers();
         assert_eq!(running as u64, wanted, "a container of no pod runs, or a pod has none:\n{pods}\n{containers}");
     }
 }

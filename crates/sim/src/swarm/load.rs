@@ -19,7 +19,8 @@ impl Run<'_> {
     /// A client reads, writes or deletes a register through some member.
     pub(super) fn operate(&mut self) {
         let members = self.c.member_ids();
-        let (member, register) = (self.pick(&members), self.register());
+        let member = self.pick(&members);
+        let register = self.register();
         self.operations += 1;
         let drawn = self.rng.below(1000);
         if drawn < self.plan.reads {
@@ -96,7 +97,8 @@ impl Run<'_> {
         if self.plan.nodes == 0 {
             return;
         }
-        let (members, name) = (self.c.member_ids(), self.pick(&DEPLOYMENTS));
+        let members = self.c.member_ids();
+        let name = self.pick(&DEPLOYMENTS);
         let member = self.pick(&members);
         let object = format!("deployment/{name}");
         let image = self.pick(&["v1", "v2", "v1", "v2", "crashes", "flaps"]);

@@ -82,7 +82,8 @@ pub struct Plan {
 impl Plan {
     /// The plan of a seed.
     pub fn drawn(seed: u64) -> Self {
-        let (mut plan, rng) = (Self::basic(seed), &mut Rng::seeded(seed ^ WORKLOAD_DRAWS));
+        let mut plan = Self::basic(seed);
+        let rng = &mut Rng::seeded(seed ^ WORKLOAD_DRAWS);
         plan.faults.push((Fault::WallClockJump, weight(rng)));
         Self {
             workloads: WORKLOADS.iter().filter(|_| plan.nodes > 0 && rng.below(2) == 0).collect(),
@@ -205,7 +206,9 @@ impl fmt::Display for Plan {
         writeln!(f, "seed {seed}: {members} members, {nodes} nodes")?;
         writeln!(f, "  an operation every {operation_every:?}: {reads} of 1000 read one of {registers} registers")?;
         writeln!(f, "  and {} delete; a fault every {fault_every:?}, work every {work_every:?}", self.deletions)?;
-        let (after, tail, window) = (self.snapshot_after, self.tail, self.window);
+        let after = self.snapshot_after;
+        let tail = self.tail;
+        let window = self.window;
         writeln!(f, "  snapshots after {after} bytes with {tail} entries behind, a window of {window:?}")?;
         writeln!(f, "  disk {:?}, slow {} times; {:?}", self.disk, self.slow_factor, self.weather)?;
         writeln!(
@@ -213,9 +216,12 @@ impl fmt::Display for Plan {
             "  clocks ahead {:?}, jumps up to {:?}, pauses up to {:?}",
             self.skew, self.jump_max, self.pause_max
         )?;
-        let (ready, stop) = (self.ready_after, self.stop_after);
+        let ready = self.ready_after;
+        let stop = self.stop_after;
         writeln!(f, "  containers ready after {ready:?} and stopped after {stop:?}")?;
-        let (crash, flap, listens) = (self.crash_after, self.flap_after, self.flap_listens_after);
+        let crash = self.crash_after;
+        let flap = self.flap_after;
+        let listens = self.flap_listens_after;
         writeln!(f, "  those that crash after {crash:?}, those that flap after {flap:?} and listen after {listens:?}")?;
         writeln!(f, "  rolled with at least {} ready seconds", self.min_ready)?;
         if !self.workloads.is_empty() {

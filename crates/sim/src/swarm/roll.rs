@@ -70,8 +70,11 @@ impl Run<'_> {
             if self.c.elapsed() >= until {
                 return;
             }
-            let (members, nodes) = (self.c.running_members(), self.c.running_nodes());
-            let (member, node, away) = (self.pick(&members), self.pick(&nodes), self.up_to(AWAY_MAX));
+            let members = self.c.running_members();
+            let nodes = self.c.running_nodes();
+            let member = self.pick(&members);
+            let node = self.pick(&nodes);
+            let away = self.up_to(AWAY_MAX);
             match self.rng.below(7) {
                 0 => {
                     self.c.crash(member);

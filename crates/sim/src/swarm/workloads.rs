@@ -116,7 +116,8 @@ impl Run<'_> {
 
     /// A webhook that denies some requests and fails on others. The uid of a review comes from the seed, so it serves as the draw.
     fn refusing_webhook(&self) -> WebhookScript {
-        let (refusals, refused) = (self.plan.refusals, Arc::clone(&self.refused));
+        let refusals = self.plan.refusals;
+        let refused = Arc::clone(&self.refused);
         let script = WebhookScript::respond(move |request| {
             let uid = request["uid"].as_str().unwrap_or_default().bytes();
             let rng = &mut Rng::seeded(uid.fold(0, |seed: u64, byte| seed.rotate_left(7) ^ u64::from(byte)));
@@ -149,8 +150,10 @@ impl Run<'_> {
 
     /// A user creates, changes or deletes a workload, or disrupts its pods.
     pub(super) fn change_workload(&mut self) {
-        let (plan, members) = (self.plan, self.c.member_ids());
-        let (via, workload) = (self.pick(&members), self.pick(&plan.workloads));
+        let plan = self.plan;
+        let members = self.c.member_ids();
+        let via = self.pick(&members);
+        let workload = self.pick(&plan.workloads);
         let object = format!("{NAMESPACE}/{}", workload.object);
         if self.c.get(&object).is_none() {
             return self.create(via, workload);
@@ -171,7 +174,8 @@ impl Run<'_> {
         let members = self.c.member_ids();
         let pods: Vec<_> = self.c.view().list(&PODS, Some(NAMESPACE)).map(|pod| pod.key().name.clone()).collect();
         for _ in 0..pods.len().min(3) {
-            let (via, pod) = (self.pick(&members), self.pick(&pods));
+            let via = self.pick(&members);
+            let pod = self.pick(&pods);
             let path = format!("/api/v1/namespaces/{NAMESPACE}/pods/{pod}");
             let request = match self.rng.below(6) {
                 0 => Request::new(Method::Delete, path, UserInfo::default()),
@@ -209,7 +213,8 @@ impl Run<'_> {
     }
 
     fn run_until_at_rest(&mut self) {
-        let (until, due) = (self.c.elapsed() + REST_MAX, self.c.world.now.wall);
+        let until = self.c.elapsed() + REST_MAX;
+        let due = self.c.world.now.wall;
         while let Some(object) = unfinished(self.c.view(), due) {
             assert!(self.c.elapsed() < until, "everything converges, but not {object}:\n{}", self.c.show("pods"));
             let via = self.c.running_members()[0];

@@ -208,7 +208,9 @@ impl World {
         member.checked = None;
         member.last_step = None;
         member.fake_nodes = Some(NodeSet::new(self.scripts.clone(), member.rng.clone().fork()));
-        let (seed, id, voters) = (member.rng.next_u64(), member.id, member.voters.clone());
+        let seed = member.rng.next_u64();
+        let id = member.id;
+        let voters = member.voters.clone();
         let restored = member.disk.restored(store);
         let kept = member.kept.take().map(|kept| Store::restore(store.clone(), &kept).expect("a state is whole"));
         let restored = restored.map(|(store, raft)| Restored { store: kept.or(store), raft });
@@ -271,7 +273,9 @@ impl World {
     /// An event waits until its member goes on. Each waiting event has one [`Event::Unpause`].
     pub(super) fn queue(&mut self, m: usize, event: Event) {
         let member = &mut self.members[m];
-        let (boot, is_work, until) = (member.boot, event.is_work(), member.paused.unwrap_or_default());
+        let boot = member.boot;
+        let is_work = event.is_work();
+        let until = member.paused.unwrap_or_default();
         member.backlog(event.priority()).push_back(event);
         self.schedule_at(until.max(self.now.mono), Event::Unpause { member: m, boot, is_work });
     }
@@ -420,7 +424,8 @@ impl World {
     }
 
     pub(super) fn delivered(&mut self, from: usize, to: usize, bytes: &[u8]) {
-        let (sender, target) = (self.members[from].id, self.members[to].id);
+        let sender = self.members[from].id;
+        let target = self.members[to].id;
         if self.network.is_cut(sender, target) {
             return;
         }
@@ -437,7 +442,8 @@ impl World {
 
     /// Moves the state of a snapshot to another member, piece by piece.
     fn send_state(&mut self, m: usize, to: MemberId, message: coracle_raft::Message, index: u64) {
-        let (from, boot) = (self.members[m].id, self.members[m].boot);
+        let from = self.members[m].id;
+        let boot = self.members[m].boot;
         let target = self.members.iter().position(|member| member.id == to);
         let bytes = self.members[m].disk.snapshot(index);
         let arrives = target.is_some_and(|target| self.members[target].is_running()) && !self.network.is_cut(from, to);
@@ -468,7 +474,8 @@ impl World {
         index: u64,
         bytes: Vec<u8>,
     ) {
-        let (sender, target) = (self.members[from].id, self.members[to].id);
+        let sender = self.members[from].id;
+        let target = self.members[to].id;
         let complete = self.members[to].boot == boot && !self.network.is_cut(sender, target);
         if complete {
             let mut store = Store::restore(self.settings.store.clone(), &bytes).expect("a state is whole");

@@ -20,7 +20,8 @@ impl World {
         let PeerMessage::Forward { boot, transactions, .. } = message else { return };
         if self.is_wrong(Mutation::ForwardedTwice) {
             let delay = Duration::from_micros(AGAIN_MICROS.0 + self.mutant.below(AGAIN_MICROS.1));
-            let (transactions, boot) = (transactions.clone(), *boot);
+            let transactions = transactions.clone();
+            let boot = *boot;
             self.schedule(delay, Event::ForwardAgain { from, transactions, boot });
         }
     }

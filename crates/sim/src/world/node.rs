@@ -172,7 +172,8 @@ impl World {
         if !self.node_mut(node).hears() {
             return;
         }
-        let (first, members) = (self.node_mut(node).member, self.members.len());
+        let first = self.node_mut(node).member;
+        let members = self.members.len();
         let now = self.now.mono;
         let told = self.node_mut(node).told;
         let answers = |m: &usize| {
@@ -335,11 +336,13 @@ impl World {
             NodeSetOutput::Runtime(command) => self.command(&node, &command),
             NodeSetOutput::Checkpoint(checkpoint) => {
                 let bytes = serde_json::to_vec(&checkpoint).expect("a checkpoint is JSON");
-                let (took, power) = (latency(LATENCY, &mut self.rng), self.node_mut(&node).power);
+                let took = latency(LATENCY, &mut self.rng);
+                let power = self.node_mut(&node).power;
                 self.schedule(took, Event::Checkpoint { node: node.to_string(), agent: start, power, bytes });
             }
             NodeSetOutput::Heartbeat(_) if connected => {
-                let (delay, boot) = (self.travel(), self.members[member].boot);
+                let delay = self.travel();
+                let boot = self.members[member].boot;
                 self.schedule(delay, Event::Brain { member, boot, input: BrainInput::Heartbeat(node.to_string()) });
             }
             // The simulator has no Dialer and keeps no logs.
@@ -358,7 +361,8 @@ impl World {
     }
 
     fn send(&mut self, requester: Requester, request: Request) {
-        let (delay, (_, member, connected)) = (self.travel(), self.connection(&requester.host));
+        let delay = self.travel();
+        let (_, member, connected) = self.connection(&requester.host);
         let origin = Origin::Node(requester);
         if connected {
             let flow = Flow::new(origin, None, request).via(member);

@@ -92,7 +92,8 @@ impl World {
         if let Some(until) = self.members[member].paused.filter(|until| *until > self.now.mono) {
             return self.schedule_at(until, Event::Arrive(Box::new(flow.via(member))));
         }
-        let (Flow { origin, term, request, .. }, rng) = (flow, self.rng.fork());
+        let Flow { origin, term, request, .. } = flow;
+        let rng = self.rng.fork();
         let server = (&self.options, &Heartbeats::default());
         let (handler, step) = RequestHandler::start(&self.members[member], server, self.now, request, term, rng);
         let id = self.next_flow;
@@ -169,7 +170,8 @@ impl World {
         let is_work = matches!(waiting, Waiting::Revision(_));
         let deadline = until.map(|until| self.schedule_keyed(until, Event::Deadline { flow: id, is_work }));
         let flow = self.flows.get_mut(&id).expect("the request runs");
-        (flow.waiting, flow.deadline) = (Some(waiting), deadline);
+        flow.waiting = Some(waiting);
+        flow.deadline = deadline;
     }
 
     /// Ends a request's wait.

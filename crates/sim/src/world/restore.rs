@@ -40,7 +40,8 @@ impl World {
             let survivor = MemberRecord::find(&store.view(), id).unwrap_or(new);
             found_anew(&mut store, term, &MemberRecord { wants: Wants::Voter, ..survivor }, &self.rng.uuid());
         }
-        let (mark, membership) = (backup.mark, Membership::of_voters(&[id]));
+        let mark = backup.mark;
+        let membership = Membership::of_voters(&[id]);
         let log = Restored {
             hard_state: HardState { term, vote: 0, commit: mark.index },
             snapshot: SnapshotPointer { mark, membership },

@@ -65,7 +65,8 @@ impl World {
         let follower = &mut self.followers[f];
         follower.stream = None;
         follower.attempt += 1;
-        let (attempt, delay) = (follower.attempt, Duration::from_micros(follower.rng.below(RETRY.as_micros() as u64)));
+        let attempt = follower.attempt;
+        let delay = Duration::from_micros(follower.rng.below(RETRY.as_micros() as u64));
         self.schedule(delay, Event::Follow { follower: f, attempt });
     }
 
@@ -151,7 +152,8 @@ impl World {
     }
 
     fn poll_watch(&mut self, f: usize) {
-        let (now, delay) = (self.now, self.travel());
+        let now = self.now;
+        let delay = self.travel();
         let follower = &mut self.followers[f];
         let Some(stream) = &mut follower.stream else { return };
         let Some(view) = self.members[stream.member].serving_view() else { return };
@@ -166,10 +168,12 @@ impl World {
             poll.wake_at = Some(now.mono);
         }
         stream.arrives = stream.arrives.max(now.mono + delay);
-        let (attempt, arrives) = (follower.attempt, stream.arrives);
+        let attempt = follower.attempt;
+        let arrives = stream.arrives;
         let wakes = poll.wake_at.filter(|at| stream.wakes.replace(*at) != Some(*at));
         if poll.closed || !poll.frames.is_empty() {
-            let (frames, closed) = (poll.frames, poll.closed);
+            let frames = poll.frames;
+            let closed = poll.closed;
             self.schedule_at(arrives, Event::Frames { follower: f, attempt, frames, closed });
         }
         if let Some(at) = wakes {
@@ -179,7 +183,8 @@ impl World {
 
     /// The time has come that a stream asked for.
     pub(super) fn wake_watch(&mut self, f: usize, attempt: u64) {
-        let (now, follower) = (self.now.mono, &self.followers[f]);
+        let now = self.now.mono;
+        let follower = &self.followers[f];
         if follower.attempt == attempt && follower.stream.as_ref().is_some_and(|stream| stream.wakes == Some(now)) {
             // A stream with more to tell asks for the same time again.
             if let Some(stream) = &mut self.followers[f].stream {

@@ -9,7 +9,8 @@ fn router(routes: &[Value], hosts: &[&str]) -> Result<(SpinRouter, Vec<String>),
     let trigger = |(id, route)| json!({"trigger_type": "http", "trigger_config": {"component": id, "route": route}});
     let locked = json!({"spin_lock_version": 0, "triggers": ids().zip(routes).map(trigger).collect::<Value>(),
         "components": ids().map(|id| json!({"id": id, "source": {}})).collect::<Value>()});
-    let (locked, mut ignored) = (Locked::parse(locked.to_string().as_bytes())?, Vec::new());
+    let locked = Locked::parse(locked.to_string().as_bytes())?;
+    let mut ignored = Vec::new();
     let routes = Routes::new(&locked.served(None, &mut ignored)?, &mut ignored)?;
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let components = ids().map(|id| (id, Hosts::parse(&hosts).unwrap())).collect();

@@ -27,7 +27,8 @@ pub fn track_status(
         return Some(record.to_vec());
     }
     let texts = items(record).ok().filter(|texts| (1..UPDATE_ENTRIES_MAX).contains(&texts.len()))?;
-    let (mut concerned, mut written) = (Managed::default(), Vec::new());
+    let mut concerned = Managed::default();
+    let mut written = Vec::new();
     for (index, text) in texts.into_iter().enumerate() {
         // The word is in each entry of the subresource, and in each that owns `f:status`. A false match costs only time.
         let is_concerned = std::str::from_utf8(text).ok()?.contains("status\"");

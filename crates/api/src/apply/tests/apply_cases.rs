@@ -47,7 +47,8 @@ fn equal_values_are_shared_without_a_conflict() {
 
 #[test]
 fn an_applied_config_map_is_created_and_pruned_as_recorded() {
-    let (created, pruned) = (recorded("config_map_applied"), recorded("config_map_pruned"));
+    let created = recorded("config_map_applied");
+    let pruned = recorded("config_map_pruned");
     let kind = Kind::config_map();
     let mut config = config_map(json!({"a": "1", "b": "2"}));
     config["metadata"] = json!({"name": "ac", "labels": {"q": "r"}});
@@ -101,7 +102,8 @@ fn an_object_of_one_manager_is_its_last_configuration_after_any_earlier_one() {
         json!({"set": ["a"], "items": [{"id": "a"}]}),
     ]
     .map(|mut config| {
-        (config["apiVersion"], config["kind"]) = (json!("ex.io/v1"), json!("Foo"));
+        config["apiVersion"] = json!("ex.io/v1");
+        config["kind"] = json!("Foo");
         config["metadata"] = json!({"name": "a"});
         config
     });
@@ -110,7 +112,8 @@ fn an_object_of_one_manager_is_its_last_configuration_after_any_earlier_one() {
         assert_eq!(without_record(&kind.apply(Some(&live), second, "m").unwrap()), *second, "after {first}");
     }
     let mut emptied = configs[7].clone();
-    (emptied["set"], emptied["items"]) = (json!([]), json!([]));
+    emptied["set"] = json!([]);
+    emptied["items"] = json!([]);
     let live = kind.apply(None, &configs[7], "m").unwrap();
     assert_eq!(without_record(&kind.apply(Some(&live), &emptied, "m").unwrap()), emptied);
 }
@@ -121,8 +124,8 @@ fn an_empty_struct_stays_while_any_manager_applies_it() {
     let pod = |spec: Value| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec});
     let mut live = kind.apply(None, &pod(json!({"securityContext": {"runAsUser": 1}})), "m1").unwrap();
     live["spec"]["dnsPolicy"] = json!("ClusterFirst");
-    let (empty, expected) =
-        (pod(json!({"securityContext": {}})), json!({"securityContext": {}, "dnsPolicy": "ClusterFirst"}));
+    let empty = pod(json!({"securityContext": {}}));
+    let expected = json!({"securityContext": {}, "dnsPolicy": "ClusterFirst"});
     assert_eq!(kind.apply(Some(&live), &empty, "m1").unwrap()["spec"], expected);
     let shared = kind.apply(Some(&live), &empty, "m2").unwrap();
     assert_eq!(kind.apply(Some(&shared), &pod(json!({})), "m1").unwrap()["spec"], expected);

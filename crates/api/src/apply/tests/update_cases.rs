@@ -12,7 +12,8 @@ fn the_creator_of_a_deployment_owns_what_it_gave_and_what_was_defaulted() {
 
 #[test]
 fn a_status_write_is_an_entry_of_its_subresource() {
-    let (before, golden) = (recorded("deployment_created"), recorded("deployment_applied"));
+    let before = recorded("deployment_created");
+    let golden = recorded("deployment_applied");
     let mut new = without_record(&golden);
     new["spec"]["replicas"] = json!(99);
     let time = Timestamp::parse("2026-11-22T10:31:34Z").unwrap();

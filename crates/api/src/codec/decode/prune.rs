@@ -59,7 +59,8 @@ impl<'de> Visitor<'de> for Pruned<'_, '_, '_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
         let shape = if let Shape::List(item) = self.shape { item } else { &Shape::Any };
-        let (length, mut items) = (self.context.path.len(), Vec::new());
+        let length = self.context.path.len();
+        let mut items = Vec::new();
         loop {
             self.context.enter_item(items.len());
             let next = seq.next_element_seed(Pruned { context: &mut *self.context, shape })?;
@@ -74,7 +75,8 @@ impl<'de> Visitor<'de> for Pruned<'_, '_, '_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let context = self.context;
         let declared = if let Shape::Object(id) = self.shape { Some(context.schema.get(*id)) } else { None };
-        let (length, mut object) = (context.path.len(), Map::new());
+        let length = context.path.len();
+        let mut object = Map::new();
         while let Some(Key(key)) = map.next_key::<Key<'de>>()? {
             let shape = match declared.map(|of| of.fields.get(&key).or(of.additional.as_deref())) {
                 None => &Shape::Any,

@@ -54,7 +54,8 @@ impl<'a> Reader<'a> {
 
     /// How many levels the rest of the text nests at most.
     pub(super) fn depth(&mut self) -> usize {
-        let (mut depth, mut deepest) = (0_usize, 0);
+        let mut depth = 0_usize;
+        let mut deepest = 0;
         while let Some(byte) = self.text.get(self.at) {
             match byte {
                 b'"' => {
@@ -91,7 +92,8 @@ impl<'a> Reader<'a> {
     /// The text of each item of a list.
     pub(super) fn items(&mut self) -> Result<Vec<&'a [u8]>, Error> {
         self.skip_byte(b'[')?;
-        let (mut items, mut ended) = (Vec::new(), self.peek()? == b']');
+        let mut items = Vec::new();
+        let mut ended = self.peek()? == b']';
         while !ended {
             items.push(self.raw()?);
             ended = self.is_last(b']')?;
@@ -191,7 +193,8 @@ impl<'a> Reader<'a> {
 
 /// The end of the object or list that a text starts with.
 fn brackets_end(text: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (0_usize, 0_usize);
+    let mut at = 0_usize;
+    let mut depth = 0_usize;
     loop {
         let byte = *text.get(at)?;
         at += 1;

@@ -51,7 +51,8 @@ impl Outline {
     pub fn find(&self, mut path: &str) -> &Self {
         let mut node = self;
         while let Some((child, rest)) = node.child(path.strip_prefix('.').unwrap_or(path)) {
-            (node, path) = (child, rest);
+            node = child;
+            path = rest;
         }
         node
     }

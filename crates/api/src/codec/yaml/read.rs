@@ -43,7 +43,8 @@ impl Budget {
     }
 
     fn spend(&mut self, nodes: usize, bytes: usize, at: Position) -> Result<(), YamlError> {
-        (self.nodes, self.bytes) = (self.nodes + nodes, self.bytes + bytes);
+        self.nodes = self.nodes + nodes;
+        self.bytes = self.bytes + bytes;
         let excess = if self.nodes > self.nodes_max {
             format!("{} keys and values", self.nodes_max)
         } else if self.bytes > SCALAR_BYTES_MAX {
@@ -59,7 +60,9 @@ impl Budget {
 pub(super) fn json(text: &str, origin: Position, budget: &mut Budget) -> Result<Document, YamlError> {
     let start = origin.after(&text[..text.len() - text.trim_start_matches(is_blank).len()]);
     // A small text can become a large value, so the count comes first.
-    let (mut nodes, mut is_quoted, mut is_escaped) = (1, false, false);
+    let mut nodes = 1;
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     for byte in text.bytes() {
         nodes += usize::from(!is_quoted && matches!(byte, b'{' | b'[' | b',' | b':'));
         is_quoted ^= byte == b'"' && !is_escaped;
@@ -97,7 +100,8 @@ pub(super) fn yaml(
         let Some((left, repaired)) = budget.repair_bytes_left.checked_sub(text.len()).zip(repair(&text, &error)) else {
             return Err(YamlError::new(position(origin, error.marker()), error.info()));
         };
-        (budget.repair_bytes_left, text) = (left, Cow::Owned(repaired));
+        budget.repair_bytes_left = left;
+        text = Cow::Owned(repaired);
     }
 }
 
@@ -185,7 +189,8 @@ impl<'a> Reader<'a> {
 
     fn node(&mut self, (event, at): Placed<'a>, depth: usize) -> Result<Value, Fault> {
         let too_deep = || fault(at, format!("the document has more than {DEPTH_MAX} levels"));
-        let (before, anchor) = (self.budget, event.anchor_id());
+        let before = self.budget;
+        let anchor = event.anchor_id();
         self.budget.spend(1, event.scalar().map_or(0, |(text, _)| text.len()), at)?;
         let value = match event {
             Event::Scalar(text, style, _, tag) => {
@@ -213,7 +218,8 @@ impl<'a> Reader<'a> {
             _ => return fault(at, "a value is missing"),
         };
         if let Some(id) = anchor {
-            let (nodes, bytes) = (self.budget.nodes - before.nodes, self.budget.bytes - before.bytes);
+            let nodes = self.budget.nodes - before.nodes;
+            let bytes = self.budget.bytes - before.bytes;
             self.budget.spend(nodes, bytes, at)?;
             self.anchors.insert(id, Anchored { value: value.clone(), nodes, bytes });
         }
@@ -221,7 +227,8 @@ impl<'a> Reader<'a> {
     }
 
     fn mapping(&mut self, depth: usize) -> Result<Map<String, Value>, Fault> {
-        let (mut map, mut merged) = (Map::new(), BTreeSet::new());
+        let mut map = Map::new();
+        let mut merged = BTreeSet::new();
         loop {
             let (event, at) = self.event()?;
             if matches!(event, Event::MappingEnd) {

@@ -58,7 +58,8 @@ fn extensions(number: u64, object: &Value, out: &mut Vec<u8>) {
 }
 
 pub(super) fn document(info: &Value, paths: &[u8], definitions: &[u8]) -> Vec<u8> {
-    let (info, mut out) = (scalars(info, &[(1, "title"), (2, "version")]), Vec::new());
+    let info = scalars(info, &[(1, "title"), (2, "version")]);
+    let mut out = Vec::new();
     for (number, content) in [(1, &b"2.0"[..]), (2, &info), (8, paths), (9, definitions)] {
         nest(&[number], content, &mut out);
     }

@@ -23,7 +23,8 @@ pub(super) fn admit(context: &mut Context<'_>, object: &Value, old: Option<&Valu
         return Ok(());
     }
     let old = old.unwrap_or(&Value::Null);
-    let (spec, before) = (&object["spec"], &old["spec"]);
+    let spec = &object["spec"];
+    let before = &old["spec"];
     let addresses = items(spec, "externalIPs");
     let gains_address = gains(addresses, items(before, "externalIPs"), |a, b| a == b);
     let is_same_port = |a: &Value, b: &Value| a["port"] == b["port"] && a["protocol"] == b["protocol"];

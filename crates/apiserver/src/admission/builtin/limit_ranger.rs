@@ -63,7 +63,8 @@ fn resources_of_pod(spec: &Value) -> Value {
 }
 
 fn violations(item: &Value, resources: &Value) -> Vec<String> {
-    let (kind, mut found) = (text(item, "type"), Vec::new());
+    let kind = text(item, "type");
+    let mut found = Vec::new();
     let stated = |word: &str, name: &str| &resources[if word == "limit" { "limits" } else { "requests" }][name];
     for (field, bound_word) in [("min", "minimum"), ("max", "maximum")] {
         // The first of the two must be stated.

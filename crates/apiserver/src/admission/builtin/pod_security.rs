@@ -97,7 +97,8 @@ fn default_level(context: &Context<'_>, namespace: &str) -> Level {
 /// Whether an update of a pod brings another image: of all that may change of a pod, only its images can matter.
 fn changes_images(new: &Value, old: &Value) -> bool {
     ["containers", "initContainers", "ephemeralContainers"].into_iter().any(|list| {
-        let (new, old) = (items(new, list), items(old, list));
+        let new = items(new, list);
+        let old = items(old, list);
         let is_known = |container: &Value| {
             old.iter().any(|old| old["name"] == container["name"] && old["image"] == container["image"])
         };
@@ -117,7 +118,8 @@ fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value
         && (policy.enforce.level < enforce.level || policy.enforce.version < enforce.version)
         && !context.may_cluster_wide(&["update", "patch"], &context.path.subresource)
     {
-        let (user, wanted) = (&context.request.user.name, policy.enforce);
+        let user = &context.request.user.name;
+        let wanted = policy.enforce;
         let why = format!(
             "User {user:?} cannot lower PodSecurity from \"{enforce}\" to \"{wanted}\": \
              that needs a ClusterRoleBinding to a role that may update namespaces"
@@ -142,7 +144,9 @@ fn admit_namespace(context: &mut Context<'_>, object: &Value, old: Option<&Value
 
 /// The violations of a namespace's new level by its pods. One pod of each controller goes first, because its siblings are much the same.
 fn existing_pods(context: &Context<'_>, namespace: &str, standard: LevelVersion) -> Vec<String> {
-    let (mut first, mut others, mut controllers) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut first = Vec::new();
+    let mut others = Vec::new();
+    let mut controllers = BTreeSet::new();
     for pod in context.view.list(&resources::PODS, Some(namespace)) {
         let is_first = pod.metadata().controller().is_none_or(|owner| controllers.insert(&owner.uid));
         let list = if is_first { &mut first } else { &mut others };

@@ -18,17 +18,21 @@ use crate::context::Context;
 ///
 /// 403 where a quota has no room or no `status.used` yet, or a container does not state an amount that a quota limits.
 pub(super) fn charges(context: &Context<'_>, object: &Value, old: Option<&Value>) -> Result<Vec<DeferredOp>, Status> {
-    let (view, resource, namespace) = (context.view, &context.resource.group_resource, Some(&*context.path.namespace));
+    let view = context.view;
+    let resource = &context.resource.group_resource;
+    let namespace = Some(&*context.path.namespace);
     let mut charges = Vec::new();
     if view.count(&RESOURCE_QUOTAS, namespace) == 0 || !matches!(&*context.path.subresource, "" | "resize") {
         return Ok(charges);
     }
-    let (usage, before) = (Usage::of(resource, object), old.map(|old| Usage::of(resource, old)));
+    let usage = Usage::of(resource, object);
+    let before = old.map(|old| Usage::of(resource, old));
     let forbidden = |why: String| Status::forbidden(resource, text(&object["metadata"], "name"), why);
     for stored in view.list(&RESOURCE_QUOTAS, namespace) {
         let Some(quota) = view.decode::<Quota>(stored).filter(|quota| quota.covers(&usage)) else { continue };
         let Some((names, value)) = quota.names.get(resource).zip(view.decode::<Value>(stored)) else { continue };
-        let (key, status) = (stored.key(), &value["status"]);
+        let key = stored.key();
+        let status = &value["status"];
         let names = names.iter().filter(|name| !status["hard"][name].is_null());
         let unstated: Vec<_> =
             names.clone().filter(|_| old.is_none()).filter_map(|name| unstated(&object["spec"], name)).collect();

@@ -67,7 +67,8 @@ fn denied(binding: &Binding, why: &str) -> String {
 /// The code is 403 with every reason, and the message does not name the object.
 fn refusal(context: &Context<'_>, attributes: &Attributes, message: String, reason: Reason) -> Status {
     let mut status = denial(context, attributes, &message);
-    (status.message, status.reason) = (message, Some(reason));
+    status.message = message;
+    status.reason = Some(reason);
     status
 }
 
@@ -119,8 +120,10 @@ impl Invocation<'_> {
     ) -> Result<Option<Value>, Status> {
         let Match { policy, binding, resource, .. } = self.found;
         let versioned = attributes.versioned(context, resource)?;
-        let (schema, type_id) = (context.schema_of(resource), attributes.type_id(context, resource).ok());
-        let (arena, inputs) = (Arena::default(), self.pass.variables(context, &versioned, &self.param).inputs());
+        let schema = context.schema_of(resource);
+        let type_id = attributes.type_id(context, resource).ok();
+        let arena = Arena::default();
+        let inputs = self.pass.variables(context, &versioned, &self.param).inputs();
         let mut budget = BUDGET;
         let change = mutation.expression.eval(&Activation::new(&arena, &inputs, &policy.variables), &mut budget);
         let mutated = change.and_then(|change| match type_id {

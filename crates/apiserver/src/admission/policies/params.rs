@@ -21,7 +21,8 @@ pub(super) fn collect(
     let fail = |why: &str| Err(Misconfigured::Binding(format!("failed to configure binding: {why}")));
     let resource = resource_of(context.registry, kind);
     if resource.is_none() && !kind.is_null() {
-        let ((group, version), kind) = (group_and_version(kind), text(kind, "kind"));
+        let (group, version) = group_and_version(kind);
+        let kind = text(kind, "kind");
         let why = "failed to configure policy: failed to find resource referenced by paramKind";
         return Err(Misconfigured::Policy(format!("{why}: '{group}/{version}, Kind={kind}'")));
     }
@@ -34,7 +35,8 @@ pub(super) fn collect(
         (false, "", _) => None,
         (false, ..) => return fail("paramRef.namespace must not be provided for a cluster-scoped `paramKind`"),
     };
-    let (view, stored) = (context.view, &resource.group_resource);
+    let view = context.view;
+    let stored = &resource.group_resource;
     let found: Vec<_> = match text(reference, "name") {
         "" => {
             let selector =

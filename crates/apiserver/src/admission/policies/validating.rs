@@ -78,7 +78,8 @@ type Annotations = BTreeMap<String, Vec<String>>;
 /// The link of the validating chain.
 pub(in crate::admission) fn validate(context: &mut Context<'_>, attributes: &Attributes) -> Result<(), Status> {
     let pass = Pass::new(context, attributes, &VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS)?;
-    let (mut denied, mut annotations) = (None, Annotations::new());
+    let mut denied = None;
+    let mut annotations = Annotations::new();
     for Match { policy, binding, resource, params } in &pass.matches {
         match params {
             Err(Misconfigured::Policy(why)) => {
@@ -126,9 +127,12 @@ fn evaluate(
         Ok(false) => return Ok(Vec::new()),
         Err(why) => return Ok(Vec::from_iter(error(Some(0), why))),
     }
-    let (arena, inputs) = (Arena::default(), variables.inputs());
+    let arena = Arena::default();
+    let inputs = variables.inputs();
     let activation = Activation::new(&arena, &inputs, &policy.variables);
-    let (mut failures, mut budget, mut annotations_budget) = (Vec::new(), BUDGET, BUDGET);
+    let mut failures = Vec::new();
+    let mut budget = BUDGET;
+    let mut annotations_budget = BUDGET;
     for (index, validation) in policy.validations.iter().enumerate() {
         failures.extend(match validation.expression.eval(&activation, &mut budget) {
             Ok(Value::Bool(true)) => None,
@@ -153,7 +157,8 @@ fn collect(annotations: &mut Annotations, key: String, value: &str) {
     if value.is_empty() || annotations.len() >= ANNOTATIONS_MAX {
         return;
     }
-    let (values, value) = (annotations.entry(key).or_default(), &value[..value.floor_char_boundary(VALUE_BYTES_MAX)]);
+    let values = annotations.entry(key).or_default();
+    let value = &value[..value.floor_char_boundary(VALUE_BYTES_MAX)];
     if values.len() < VALUES_MAX && !values.iter().any(|known| known == value) {
         values.push(value.to_owned());
     }

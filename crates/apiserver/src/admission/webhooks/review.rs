@@ -112,7 +112,8 @@ fn check(review: &Value, uid: &str, version: &str, phase: Phase) -> Result<(), S
         return Err(format!("expected response.uid={uid:?}, got {:?}", text(response, "uid")));
     }
     if review["apiVersion"] != V1 || review["kind"] != KIND {
-        let (version, kind) = (review["apiVersion"].as_str().unwrap_or("/"), text(review, "kind"));
+        let version = review["apiVersion"].as_str().unwrap_or("/");
+        let kind = text(review, "kind");
         return Err(format!("expected webhook response of {V1}, Kind={KIND}, got {version}, Kind={kind}"));
     }
     let why = match (phase, has_patch(response), !response["patchType"].is_null()) {

@@ -86,7 +86,8 @@ impl Checker {
     ///
     /// The controller steps again after the probe, after [`Self::rest`], and after a change of the object or of its Service.
     pub fn step(&mut self, view: &View, name: &str, now: Now) -> (Option<Probe>, Option<Request>) {
-        let (known, mut probe) = (self.watched.remove(name), None);
+        let known = self.watched.remove(name);
+        let mut probe = None;
         let write = view.typed::<ApiService>(&ObjectKey::new(API_SERVICES, "", name)).and_then(|service| {
             let Some(backend) = &service.backend else {
                 return write(view, &service, (LOCAL_REASON, LOCAL_MESSAGE.to_owned()), now);
@@ -128,7 +129,9 @@ impl Checker {
             Ok(response) if response.is_success() => {
                 self.options.documents.insert(&probe.name, &response.value());
                 watched.finding = Some(("Passed", "all checks passed".into()));
-                (watched.failures, watched.backoff, watched.due) = (0, BACKOFF, now.mono + PERIOD);
+                watched.failures = 0;
+                watched.backoff = BACKOFF;
+                watched.due = now.mono + PERIOD;
                 return;
             }
             Ok(response) => format!("bad status from {url}: {}", response.status),
@@ -173,7 +176,8 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
 
 /// The request that sets the condition `Available`, where it differs. Other conditions stay.
 fn write(view: &View, service: &ApiService, (reason, message): Finding, now: Now) -> Option<Request> {
-    let (old, status) = (&service.condition, if matches!(reason, "Passed" | LOCAL_REASON) { "True" } else { "False" });
+    let old = &service.condition;
+    let status = if matches!(reason, "Passed" | LOCAL_REASON) { "True" } else { "False" };
     if old["status"] == status && old["reason"] == reason && old["message"] == message {
         return None;
     }

@@ -150,7 +150,8 @@ pub(crate) fn merged(
     }
     if asked.is_some() {
         list = groups.pop().unwrap_or_default().1;
-        (list["kind"], list["apiVersion"]) = ("APIGroup".into(), "v1".into());
+        list["kind"] = "APIGroup".into();
+        list["apiVersion"] = "v1".into();
     } else {
         groups.sort_by_key(|(priority, _)| Reverse(*priority));
         list[field] = groups.into_iter().map(|(_, group)| group).collect();

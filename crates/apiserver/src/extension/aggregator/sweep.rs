@@ -156,7 +156,9 @@ impl Sweep {
         }
         // The preferred version of a kind comes last, and replaces the others.
         services.sort_by_key(|service| service.version_priority);
-        let (mut kinds, mut lists, mut failure) = (BTreeMap::new(), BTreeMap::new(), None);
+        let mut kinds = BTreeMap::new();
+        let mut lists = BTreeMap::new();
+        let mut failure = None;
         for service in services {
             let Some(document) = options.documents.of(&service) else {
                 failure = Some(format!("APIService {:?} is not available; mend it or delete it", service.name));
@@ -243,12 +245,14 @@ impl Sweep {
     }
 
     fn read_page(&mut self, collection: Collection, response: &Response) {
-        (self.pages, self.bytes) = (self.pages + 1, self.bytes + response.bytes().len());
+        self.pages = self.pages + 1;
+        self.bytes = self.bytes + response.bytes().len();
         if self.pages > PAGES_MAX || self.bytes > LISTED_BYTES_MAX {
             self.failure = Some("the aggregated API servers have too many objects".into());
             return self.tasks.clear();
         }
-        let (page, status) = (response.value(), response.status);
+        let page = response.value();
+        let status = response.status;
         // As in Kubernetes, 404 and 405 mean that the resource has no list.
         if !(response.is_success() && page.is_object() || matches!(status, 404 | 405)) {
             let Collection { api_version, plural, .. } = collection;
@@ -281,11 +285,13 @@ impl Sweep {
         for resource in self.view.resources().iter().filter_map(|resource| registry.by_group_resource(resource)) {
             let is_remote = |owner: &OwnerReference| self.kinds.contains_key(&kind_of(owner));
             for object in self.view.list(&resource.group_resource, None) {
-                let (key, metadata) = (object.key(), object.metadata());
+                let key = object.key();
+                let metadata = object.metadata();
                 if (waits(metadata) == Some(ORPHAN) || metadata.owner_references.iter().any(is_remote))
                     && let Some(path) = Collection::of(resource).path(&key.namespace, &key.name)
                 {
-                    let (namespace, resource_version) = (key.namespace.to_string(), object.revision().to_string());
+                    let namespace = key.namespace.to_string();
+                    let resource_version = object.revision().to_string();
                     self.items.push(Item { path, namespace, resource_version, metadata: metadata.clone() });
                 }
             }
@@ -301,7 +307,8 @@ impl Sweep {
 
     /// `None` for an unknown kind, and for a namespaced owner of a cluster-scoped item. The item stays then, as in Kubernetes.
     fn place_of(&self, item: &Item, owner: &OwnerReference) -> Option<(String, Uid)> {
-        let (kind, registry) = (kind_of(owner), self.view.registry());
+        let kind = kind_of(owner);
+        let registry = self.view.registry();
         let stored = || registry.resources_of(&kind.0).find(|one| one.gvk.kind == kind.1).map(Collection::of);
         let path = self.kinds.get(&kind).cloned().or_else(stored)?.path(&item.namespace, &owner.name)?;
         Some((path, owner.uid.clone()))
@@ -320,8 +327,10 @@ impl Sweep {
 
     /// Deletes an item that has lost its namespace or all its owners, or removes the references to the lost owners.
     fn collect(&self, item: &Item) -> Option<Request> {
-        let (references, is_deleted) = (&item.metadata.owner_references, item.metadata.deletion_timestamp.is_some());
-        let (mut kept, mut is_orphan) = (Vec::new(), false);
+        let references = &item.metadata.owner_references;
+        let is_deleted = item.metadata.deletion_timestamp.is_some();
+        let mut kept = Vec::new();
+        let mut is_orphan = false;
         for owner in references {
             let stored = || waits(self.view.by_uid(&owner.uid)?.metadata());
             match self.listed.get(&owner.uid).copied().unwrap_or_else(stored) {
@@ -342,7 +351,8 @@ impl Sweep {
 
     /// Removes the finalizer of an owner whose dependents are deleted or orphaned. That takes complete lists.
     fn release(&self, item: &Item, owners: &BTreeMap<&Uid, bool>) -> Option<Request> {
-        let (finalizer, uid) = (waits(&item.metadata)?, item.metadata.uid.as_ref()?);
+        let finalizer = waits(&item.metadata)?;
+        let uid = item.metadata.uid.as_ref()?;
         let is_held = match finalizer {
             ORPHAN => owners.contains_key(uid) || self.view.owned_by(uid).next().is_some(),
             // The garbage collector ends the foreground deletion of a stored object.

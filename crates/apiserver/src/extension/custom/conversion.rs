@@ -43,7 +43,9 @@ impl Custom {
         let mut outdated = objects.iter_mut().filter(|object| object.attribute(STAMP) != version.stamp).peekable();
         let mut growth = 0;
         while outdated.peek().is_some() {
-            let (mut batch, mut values, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut values = Vec::new();
+            let mut bytes = 0;
             while let Some(object) = outdated.next_if(|_| bytes < BATCH_BYTES) {
                 let value = self.read(object)?;
                 let size = value.to_string().len();
@@ -83,7 +85,8 @@ impl Custom {
     /// Converts the object that a proposal writes to the storage version, and prepares the answer in this version.
     pub(crate) fn store(&self, calls: &mut Calls, view: &View, proposal: &mut Proposal) -> Result<(), Status> {
         let Finish::Written { code, shape, .. } = proposal.finish else { return Ok(()) };
-        let (key, writes) = (&proposal.key, &mut proposal.transaction.writes);
+        let key = &proposal.key;
+        let writes = &mut proposal.transaction.writes;
         let written = |writes: &[Write]| match writes {
             [Write::Put { body, attributes, .. }] => {
                 let revision = view.object(key).map_or(Revision(0), |old| old.revision());
@@ -177,10 +180,12 @@ impl Custom {
 impl Webhook {
     fn objects_of<'a>(&self, reply: &'a Reply) -> Result<&'a [Value], String> {
         let review = reply.body.as_ref().map_err(Clone::clone)?;
-        let (response, expected) = (&review["response"], &self.review_version);
+        let response = &review["response"];
+        let expected = &self.review_version;
         // Version v1beta1 of the protocol checks neither the kind nor the uid.
         let is_strict = expected.ends_with("/v1");
-        let (version, kind) = (text(review, "apiVersion"), text(review, "kind"));
+        let version = text(review, "apiVersion");
+        let kind = text(review, "kind");
         if is_strict && (version != expected || kind != "ConversionReview") {
             return Err(format!(
                 "expected webhook response of {expected}, Kind=ConversionReview, got {version}, Kind={kind}"
@@ -214,7 +219,8 @@ fn accepted(original: &Value, converted: &Value, wanted: &str) -> Result<Value, 
             return Err(format!("must have the same {name}: {was} != {is}"));
         }
     }
-    let (metadata, mut causes) = (&converted["metadata"], Causes::new());
+    let metadata = &converted["metadata"];
+    let mut causes = Causes::new();
     label::check_labels(&metadata["labels"], &FieldPath::new("metadata.labels"), &mut causes);
     meta::check_annotations(&metadata["annotations"], &FieldPath::new("metadata.annotations"), &mut causes);
     if !causes.is_empty() {

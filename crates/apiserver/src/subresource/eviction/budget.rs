@@ -35,7 +35,8 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
         let why = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
         return Err(Status::failure(500, None, why));
     }
-    let (key, mut budget) = (stored.key(), stored.value(None));
+    let key = stored.key();
+    let mut budget = stored.value(None);
     let [observed, allowed, healthy, desired] =
         ["observedGeneration", "disruptionsAllowed", "currentHealthy", "desiredHealthy"]
             .map(|name| budget["status"][name].as_i64().unwrap_or(0));

@@ -28,7 +28,9 @@ pub(super) fn propose(
         return None;
     }
     let patch = body(context.request).ok().filter(|patch| changes_only_status(patch, old))?;
-    let (schema, type_id, rules) = (context.registry.schema(), context.resource.type_id, context.strategy);
+    let schema = context.registry.schema();
+    let type_id = context.resource.type_id;
+    let rules = context.strategy;
     let mut pod = old.outline();
     let mut before = with_status(pod.value("status"))?;
     let patched = match kind {

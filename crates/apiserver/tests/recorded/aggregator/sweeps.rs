@@ -14,7 +14,8 @@ struct Pair {
 
 impl Pair {
     fn new() -> Self {
-        let ((mut own, mut checker), mut sea) = (sea(), Server::new());
+        let (mut own, mut checker) = sea();
+        let mut sea = Server::new();
         // The two servers must draw different uids.
         sea.rng = sea.rng.fork();
         let definition = json!({"metadata": {"name": "fish.sea.example.com"}, "spec": {
@@ -74,7 +75,8 @@ fn metadata(name: &str, owners: &[&Value]) -> Value {
 fn dependents_follow_their_last_owner_from_one_server_to_the_other() {
     let mut pair = Pair::new();
     let early = pair.begin();
-    let (root, other) = (pair.map("root", &[]), pair.fish("other", &[]));
+    let root = pair.map("root", &[]);
+    let other = pair.fish("other", &[]);
     let child = pair.fish("child", &[&root]);
     pair.map("leaf", &[&child]);
     pair.fish("shared", &[&root, &other]);
@@ -86,7 +88,9 @@ fn dependents_follow_their_last_owner_from_one_server_to_the_other() {
 #[test]
 fn orphans_stay_and_a_foreground_deletion_ends() {
     let mut pair = Pair::new();
-    let (map, fish, first) = (pair.map("map", &[]), pair.fish("fish", &[]), pair.fish("first", &[]));
+    let map = pair.map("map", &[]);
+    let fish = pair.fish("fish", &[]);
+    let first = pair.fish("first", &[]);
     pair.fish("of-map", &[&map]);
     pair.map("of-fish", &[&fish]);
     pair.map("of-first", &[&first]);

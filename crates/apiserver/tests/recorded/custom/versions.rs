@@ -14,7 +14,8 @@ const FOO_V2: &str = "/apis/ex.io/v2/namespaces/default/foos/a";
 fn versions(storage: &str) -> [Value; 2] {
     [("v1", "old"), ("v2", "new")].map(|(name, field)| {
         let mut version = version(&format!("properties: {{{field}: {{type: integer}}, both: {{type: integer}}}}"));
-        (version["name"], version["storage"]) = (name.into(), (name == storage).into());
+        version["storage"] = (name == storage).into();
+        version["name"] = name.into();
         version["selectableFields"] = json!([{"jsonPath": format!(".spec.{field}")}]);
         version
     })

@@ -54,7 +54,8 @@ impl Answer {
             return lines;
         }
         if self.warnings != found.warnings {
-            let (expected, answered) = (&self.warnings, &found.warnings);
+            let expected = &self.warnings;
+            let answered = &found.warnings;
             writeln!(lines, "    warnings\n      expected {expected:?}\n      answered {answered:?}").unwrap();
         }
         let causes = |body: &Value| -> Vec<String> {
@@ -62,7 +63,8 @@ impl Answer {
             let text = |cause: &Value, field: &str| cause[field].as_str().unwrap_or_default().to_owned();
             causes.iter().map(|cause| format!("{}: {}", text(cause, "field"), text(cause, "message"))).collect()
         };
-        let (expected, answered) = (causes(&self.body), causes(&found.body));
+        let expected = causes(&self.body);
+        let answered = causes(&found.body);
         if expected == answered {
             compare(&self.body, &found.body, "", &mut lines);
             return lines;

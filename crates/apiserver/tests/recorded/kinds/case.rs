@@ -86,7 +86,9 @@ impl Kind {
         let method = words.next().unwrap().to_owned();
         let path = words.next().unwrap();
         let path = path.strip_prefix('.').map_or_else(|| path.to_owned(), |rest| format!("{}{rest}", self.path));
-        let (mut content_type, mut accept, mut managers) = ("application/json".to_owned(), "application/json", false);
+        let mut content_type = "application/json".to_owned();
+        let mut accept = "application/json";
+        let mut managers = false;
         for word in words {
             match word {
                 "managers" => managers = true,

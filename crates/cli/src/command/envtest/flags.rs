@@ -9,7 +9,8 @@ pub(super) struct Flags(Vec<(String, String)>);
 impl Flags {
     /// Reads `--name=value`, `--name value` and `--name`, which means true. Drops the flags that the user wants ignored.
     pub(super) fn parse(words: Vec<String>, ignored: &[String]) -> Result<Self> {
-        let (mut flags, mut words) = (Vec::new(), words.into_iter().filter(|word| !word.is_empty()).peekable());
+        let mut flags = Vec::new();
+        let mut words = words.into_iter().filter(|word| !word.is_empty()).peekable();
         while let Some(word) = words.next() {
             if !word.starts_with('-') {
                 bail!("{word:?} is no flag");

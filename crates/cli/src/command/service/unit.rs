@@ -68,7 +68,8 @@ impl Unit {
         let option = |name: &str, value: &OsStr| anyhow::Ok(format!("--{name}={}", word(value)?));
         words.extend([option("data-dir", data_dir.as_os_str())?, option("kubeconfig", kubeconfig.as_os_str())?]);
         for argument in command.get_arguments() {
-            let (id, name) = (argument.get_id().as_str(), argument.get_long().unwrap_or_default());
+            let id = argument.get_id().as_str();
+            let name = argument.get_long().unwrap_or_default();
             if matches!(name, "data-dir" | "kubeconfig" | "unattended")
                 || matches.value_source(id) != Some(ValueSource::CommandLine)
             {

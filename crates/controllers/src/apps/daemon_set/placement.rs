@@ -64,7 +64,8 @@ impl<'a> Placement<'a> {
     }
 
     pub(super) fn fit(&self, view: &View, node: &Arc<Object>) -> Fit {
-        let (name, labels) = (&*node.key().name, &node.metadata().labels);
+        let name = &*node.key().name;
+        let labels = &node.metadata().labels;
         let is_selected = ["", name].contains(&self.node_name) && self.required.matches(name, labels);
         let Some(node) = view.decode::<Node>(node) else { return Fit::Stays };
         let repels = |effect: &str| {

@@ -103,7 +103,8 @@ fn a_surge_keeps_the_old_pod_until_the_new_one_is_available() {
 #[test]
 fn on_delete_updates_only_the_pods_that_fail_or_are_gone() {
     let mut h = running("spec.updateStrategy.type=OnDelete");
-    let (failed, going) = (pod_on(&h, "a"), pod_on(&h, "b"));
+    let failed = pod_on(&h, "a");
+    let going = pod_on(&h, "b");
     h.change(&format!("ds/d image=v2 \n {failed} phase=Failed \n {going} going=true"));
     assert_eq!(pods(&h), "a:v2 b:v1 c:v1");
     h.world.remove(&going);

@@ -15,7 +15,8 @@ pub(super) fn surge_and_unavailable(deployment: &Value, replicas: i64) -> (i64, 
     let rolling = Workload(deployment).spec().strategy().rolling_update();
     let pods =
         |limit: &Value, up| share(limit, replicas, up).or_else(|| share(&"25%".into(), replicas, up)).unwrap_or(0);
-    let (surge, unavailable) = (pods(rolling.max_surge(), true), pods(rolling.max_unavailable(), false));
+    let surge = pods(rolling.max_surge(), true);
+    let unavailable = pods(rolling.max_unavailable(), false);
     if surge == 0 && unavailable == 0 { (0, 1) } else { (surge, unavailable) }
 }
 

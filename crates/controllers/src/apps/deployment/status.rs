@@ -29,7 +29,8 @@ struct Counts {
 
 impl Counts {
     fn reported(status: WorkloadStatus<'_>) -> Self {
-        let (replicas, updated) = (status.replicas(), status.updated_replicas());
+        let replicas = status.replicas();
+        let updated = status.updated_replicas();
         Self { replicas, updated, ready: status.ready_replicas(), available: status.available_replicas() }
     }
 
@@ -93,9 +94,11 @@ impl Rollout<'_> {
             remove_condition(&mut self.conditions, PROGRESSING);
             return self.report();
         };
-        let (counts, before) = (self.counts(), Counts::reported(Workload(self.value).status()));
+        let counts = self.counts();
+        let before = Counts::reported(Workload(self.value).status());
         let stored = condition(&self.conditions, PROGRESSING).json().clone();
-        let (current, reason) = (Condition(&stored), Condition(&stored).reason());
+        let current = Condition(&stored);
+        let reason = Condition(&stored).reason();
         let was_complete = counts.replicas == counts.updated && reason == NEW_SET_AVAILABLE;
 
         let last_progress = current.last_update_time();

@@ -34,7 +34,8 @@ impl Ranking {
         surplus: usize,
     ) -> Vec<PodEntry> {
         let size = if context.refusals.is_empty() { surplus.min(BATCH_MAX) } else { surplus };
-        let (min_ready, now) = (min_ready(set.value), context.now);
+        let min_ready = min_ready(set.value);
+        let now = context.now;
         if now.mono < self.until && self.next.len() >= size {
             let pods = self.next.drain(..size).filter_map(|key| context.pods.pod(&key));
             let batch: Vec<PodEntry> =

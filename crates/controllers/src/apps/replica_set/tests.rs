@@ -186,7 +186,9 @@ fn large_pods_are_created_one_at_a_time() {
         "rs/web replicas=4 image={}",
         "x".repeat(crate::workload::BATCH_BYTES_MAX)
     ));
-    let (view, key, mut controller) = (world.view(), crate::testing::key_of("rs/web"), controller());
+    let view = world.view();
+    let key = crate::testing::key_of("rs/web");
+    let mut controller = controller();
     for _ in 0..2 {
         let outcome = controller.reconcile(
             Context {

@@ -93,12 +93,14 @@ impl Ordinals<'_> {
     }
 
     fn retain(&self, claim: &Object) -> Option<Action> {
-        let (set, (stem, ordinal)) = (self.round.set.object, split(claim.key())?);
+        let set = self.round.set.object;
+        let (stem, ordinal) = split(claim.key())?;
         stem.strip_suffix(&*set.key().name)?.strip_suffix('-').filter(|name| self.has_template(name))?;
         let pod = self.pods.get(&ordinal);
         let own = [set.metadata().uid.as_ref(), pod.and_then(|entry| entry.uid())];
         let is_own = |reference: &OwnerReference| own.contains(&Some(&reference.uid));
-        let (present, wanted) = (claim.metadata().controller(), self.owner(ordinal));
+        let present = claim.metadata().controller();
+        let wanted = self.owner(ordinal);
         // A claim of another controller stays as it is. So does a free claim that no pod of the set uses.
         if !present.map_or(pod.is_some(), is_own)
             || present.map(|owner| &owner.uid) == wanted.as_ref().and_then(|(owner, _)| owner.metadata().uid.as_ref())

@@ -88,7 +88,8 @@ impl History {
         wanted: i64,
         now: Instant,
     ) -> (i64, Verdict) {
-        let (least, most) = (spec.min_replicas().unwrap_or(1), spec.max_replicas());
+        let least = spec.min_replicas().unwrap_or(1);
+        let most = spec.max_replicas();
         // Without a behavior Kubernetes doubles at most, but always allows four.
         let ceiling = self.reach(spec.behavior().scale_up(), 1, current, now).unwrap_or((2 * current).max(4));
         let floor = self.reach(spec.behavior().scale_down(), -1, current, now).unwrap_or(0);
@@ -109,7 +110,8 @@ impl History {
     fn reach(&self, rules: HPAScalingRules<'_>, sign: i64, current: i64, now: Instant) -> Option<i64> {
         let distances = rules.policies().map(|policy| {
             let changed: i64 = self.changes.within(policy.period_seconds(), now).sum();
-            let (start, value) = ((current - changed).clamp(0, i32::MAX.into()), policy.value());
+            let start = (current - changed).clamp(0, i32::MAX.into());
+            let value = policy.value();
             let step = if policy.r#type() == "Percent" { (start * value + 99) / 100 } else { value };
             (step - sign * (current - start)).max(0)
         });

@@ -58,8 +58,11 @@ impl<'a> Metric<'a> {
     /// The part of a path that names `describedObject`.
     fn described(&self, view: &View) -> String {
         let object = self.source.described_object();
-        let (version, kind, name) = (object.api_version(), object.kind(), object.name());
-        let (registry, group) = (view.registry(), version.split_once('/').map_or("", |(group, _)| group));
+        let version = object.api_version();
+        let kind = object.kind();
+        let name = object.name();
+        let registry = view.registry();
+        let group = version.split_once('/').map_or("", |(group, _)| group);
         match registry.resources_of(group).find(|resource| resource.gvk.kind == kind) {
             _ if group.is_empty() && kind == "Namespace" => "metrics".to_owned(),
             Some(resource) => format!("{}/{name}", resource.published()),

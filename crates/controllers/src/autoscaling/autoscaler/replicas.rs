@@ -101,7 +101,8 @@ impl<'a> Target<'a> {
             .collect();
         let percent =
             source.target().average_utilization().filter(|_| !source.name().is_empty()).map(|percent| percent as f64);
-        let ([mut measured, mut missing, mut starting], mut used) = ([Group::default(); 3], 0.0);
+        let [mut measured, mut missing, mut starting] = [Group::default(); 3];
+        let mut used = 0.0;
         for pod in self.pods.iter().map(|pod| Pod(pod)) {
             let sample = samples.get(pod.metadata().name());
             let group = match sample.and_then(|sample| Some((sample, usage(source, sample)?))) {
@@ -153,7 +154,8 @@ impl<'a> Target<'a> {
         let Some((started, ready)) = status.start_time().zip(status.ready().present()) else {
             return true;
         };
-        let (since, is_unready) = (ready.last_transition_time().unwrap_or(started), ready.status() == "False");
+        let since = ready.last_transition_time().unwrap_or(started);
+        let is_unready = ready.status() == "False";
         if self.now.saturating_since(started) >= CPU_INITIALIZATION {
             return is_unready && since.saturating_since(started) < INITIAL_READINESS;
         }
@@ -188,7 +190,8 @@ fn usage(source: MetricSource<'_>, sample: &Value) -> Option<f64> {
 }
 
 fn request(source: MetricSource<'_>, pod: Pod<'_>) -> Result<f64, String> {
-    let (resource, spec) = (source.name(), pod.spec());
+    let resource = source.name();
+    let spec = pod.spec();
     let of = |resources: ResourceRequirements<'_>| millis(resources.requests().get(resource));
     if let Some(whole) = of(spec.resources()).filter(|_| source.container().is_empty()) {
         return Ok(whole);

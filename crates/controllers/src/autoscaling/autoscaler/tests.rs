@@ -143,7 +143,8 @@ fn an_autoscaler_stops_while_another_one_selects_one_of_its_pods() {
     case.world.apply_line(&format!("hpa/canary spec={spec}"));
     let round = |case: &mut Case, load: u32| {
         let view = case.world.view();
-        let (pods, refusals) = (&crate::PodIndex::of(&view), &crate::Refusals::default());
+        let pods = &crate::PodIndex::of(&view);
+        let refusals = &crate::Refusals::default();
         case.controller.reconcile(Context { view: &view, pods, now: case.world.now, refusals }, &key_of("hpa/canary"));
         case.round(&[json!([{"value": load}])])
     };

@@ -94,7 +94,8 @@ fn a_run_by_a_clock_that_was_days_ahead_does_not_stop_the_schedule() {
     let right = h.world.now.wall;
     for wall in [right + Duration::from_hours(72 + 5), right] {
         h.world.now.wall = wall;
-        let (view, now) = (h.world.view(), h.world.now);
+        let view = h.world.view();
+        let now = h.world.now;
         h.manager.clock_jumped(&view, now);
         pass(&mut h, 1);
     }
@@ -110,7 +111,8 @@ fn an_earlier_run_does_not_replace_one_that_a_faster_clock_started() {
     pass(&mut h, 121);
     h.world.refuse = None;
     h.world.now.wall = h.world.now.wall - Duration::from_mins(8);
-    let (view, now) = (h.world.view(), h.world.now);
+    let view = h.world.view();
+    let now = h.world.now;
     h.manager.clock_jumped(&view, now);
     for _ in 0..20 {
         pass(&mut h, 1);

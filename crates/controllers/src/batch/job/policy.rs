@@ -29,7 +29,8 @@ pub(super) fn restarts(entry: &PodEntry) -> i64 {
 
 /// When the pod was deleted, or else when its last container ended, or else when it was created.
 pub(super) fn ended_at(entry: &PodEntry) -> Timestamp {
-    let (status, metadata) = (status_of(entry), entry.object.metadata());
+    let status = status_of(entry);
+    let metadata = entry.object.metadata();
     let grace = seconds(metadata.deletion_grace_period_seconds.unwrap_or(0));
     let exited = PodStatus(&status)
         .init_and_main_statuses()
@@ -45,7 +46,8 @@ pub(super) fn treatment(spec: JobSpec<'_>, entry: &PodEntry) -> Treatment {
     if rules.is_empty() {
         return Treatment::Count;
     }
-    let (status, key) = (status_of(entry), entry.object.key());
+    let status = status_of(entry);
+    let key = entry.object.key();
     let pod = format!("{}/{}", key.namespace, key.name);
     for (index, rule) in rules.enumerate() {
         let Some(found) = matching_exit(rule.on_exit_codes(), PodStatus(&status), &pod)

@@ -60,7 +60,8 @@ pub(super) fn scale(
     rng: &mut Rng,
     actions: &mut Vec<Action>,
 ) -> Option<Timestamp> {
-    let (spec, now) = (Job(job.value).spec(), context.now.wall);
+    let spec = Job(job.value).spec();
+    let now = context.now.wall;
     let not_before =
         if spec.backoff_limit_per_index().is_none() { progress.backoff.note(&tally.ended, now) } else { None };
     let wanted = wanted(spec, tally);
@@ -103,7 +104,8 @@ pub(super) fn scale(
 }
 
 fn wanted(spec: JobSpec<'_>, tally: &Tally<'_>) -> usize {
-    let (parallelism, succeeded) = (spec.parallelism().unwrap_or(1), tally.succeeded.total());
+    let parallelism = spec.parallelism().unwrap_or(1);
+    let succeeded = tally.succeeded.total();
     match spec.completions() {
         _ if spec.suspend() == Some(true) => 0,
         Some(completions) => parallelism.min(completions - succeeded).max(0) as usize,
@@ -117,7 +119,8 @@ fn wanted(spec: JobSpec<'_>, tally: &Tally<'_>) -> usize {
 fn surplus(context: Context<'_>, job: &Owner<'_>, tally: &Tally<'_>, wanted: usize) -> Vec<PodEntry> {
     let spec = Job(job.value).spec();
     let beyond = |best_first: &[PodEntry]| -> Vec<PodEntry> {
-        let (mut indexes, mut kept) = (BTreeSet::new(), 0);
+        let mut indexes = BTreeSet::new();
+        let mut kept = 0;
         let goes = |entry: &&PodEntry| {
             let has_work = !is_indexed(spec)
                 || index_of(spec, entry).is_some_and(|index| !tally.is_decided(index) && indexes.insert(index));
@@ -137,7 +140,8 @@ fn surplus(context: Context<'_>, job: &Owner<'_>, tally: &Tally<'_>, wanted: usi
 }
 
 fn indexed_pod(job: &Owner<'_>, index: i64, retry: Option<&Retry<'_>>, rng: &mut Rng) -> (ObjectKey, Value) {
-    let (name, end) = (&job.object.key().name, format!("-{index}-"));
+    let name = &job.object.key().name;
+    let end = format!("-{index}-");
     let start: String = name.chars().take(PREFIX_MAX - end.len()).collect();
     let (key, mut pod) = job.new_pod(&(start + &end), rng);
     pod["metadata"]["labels"][INDEX] = index.to_string().into();

@@ -97,7 +97,8 @@ fn uid(entry: &PodEntry) -> &str {
 impl<'a> Tally<'a> {
     /// `verdict` is the one in the stored status.
     pub(super) fn of(job: &Owner<'a>, pods: &'a [PodEntry], verdict: Option<&Verdict>) -> Self {
-        let (spec, status) = (Job(job.value).spec(), Job(job.value).status());
+        let spec = Job(job.value).spec();
+        let status = Job(job.value).status();
         let tracked = || pods.iter().filter(|entry| is_tracked(&entry.object));
         let uids = tracked().map(uid).collect();
         // An elastic Job may have shrunk since the status was written.
@@ -112,7 +113,8 @@ impl<'a> Tally<'a> {
             is_all_counted: uids.is_empty() && pods.iter().all(|entry| entry.pod.is_terminal()),
             ..Self::default()
         };
-        let (mut completed, mut failures) = (Vec::new(), Vec::new());
+        let mut completed = Vec::new();
+        let mut failures = Vec::new();
         for entry in tracked() {
             let index = index_of(spec, entry);
             let is_listed = tally.succeeded.listed.contains(uid(entry)) || tally.failed.listed.contains(uid(entry));
@@ -199,7 +201,8 @@ impl<'a> Tally<'a> {
     /// The counters and lists of the status, for a merge patch.
     pub(super) fn status(&self, job: Job<'_>) -> Value {
         let mut status = json!({"succeeded": count(self.succeeded.counted), "failed": count(self.failed.counted)});
-        let (succeeded, failed) = (self.succeeded.uncounted(), self.failed.uncounted());
+        let succeeded = self.succeeded.uncounted();
+        let failed = self.failed.uncounted();
         let stored = job.status().uncounted_terminated_pods().json();
         if stored.is_null() || stored["succeeded"] != succeeded || stored["failed"] != failed {
             status["uncountedTerminatedPods"] = json!({"succeeded": succeeded, "failed": failed});

@@ -30,7 +30,8 @@ impl Verdict {
     /// The verdict that the pods and the time call for. A reason to fail wins over a reason to succeed.
     pub(super) fn reach(job: Job<'_>, tally: &Tally<'_>, now: Timestamp) -> Option<Self> {
         let spec = job.spec();
-        let (limit, completions) = (spec.backoff_limit().unwrap_or(6), spec.completions().unwrap_or(1));
+        let limit = spec.backoff_limit().unwrap_or(6);
+        let completions = spec.completions().unwrap_or(1);
         let restarts_in_place = spec.template().spec().restart_policy() == "OnFailure";
         let failed_indexes = tally.failed_indexes.count();
         let mut success_rules = spec.success_policy().rules();

@@ -150,7 +150,8 @@ fn endpoints_say_for_whom_they_are_where_the_service_asks_for_it() {
 fn a_controller_that_remembers_full_slices_decides_as_a_new_one_does() {
     let pods: Vec<String> = (0..200).map(|n| format!("pod/p{n} label=app:web ready=true ip=10.42.0.{n}")).collect();
     let mut world = crate::testing::World::new(&format!("service/web\n{}", pods.join("\n")));
-    let (mut old, key) = (EndpointSliceController::new(Rng::seeded(1)), crate::testing::key_of("service/web"));
+    let mut old = EndpointSliceController::new(Rng::seeded(1));
+    let key = crate::testing::key_of("service/web");
     for line in [
         "pod/other",
         "pod/p7 ready=false",
@@ -162,7 +163,8 @@ fn a_controller_that_remembers_full_slices_decides_as_a_new_one_does() {
         run(&mut old, "service/web", &mut world);
         assert!(old.unchanged.contains_key(&key));
         world.apply_line(line);
-        let (view, mut new) = (world.view(), EndpointSliceController::new(old.rng.clone()));
+        let view = world.view();
+        let mut new = EndpointSliceController::new(old.rng.clone());
         let context = Context {
             view: &view,
             pods: &crate::PodIndex::of(&view),

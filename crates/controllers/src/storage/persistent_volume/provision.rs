@@ -21,7 +21,8 @@ pub(super) fn provide(
     claim: PersistentVolumeClaim<'_>,
     class: StorageClass<'_>,
 ) -> Vec<Action> {
-    let (annotations, provisioner) = (claim.metadata().annotations(), class.provisioner());
+    let annotations = claim.metadata().annotations();
+    let provisioner = class.provisioner();
     let annotate = |annotations: Value| vec![patch(object, None, json!({"metadata": {"annotations": annotations}}))];
     let failed = |why: String| vec![warning(object, "ProvisioningFailed", why)];
     if let Some(field) = unsupported(claim, class).filter(|_| provisioner == LOCAL_DRIVER) {
@@ -70,7 +71,8 @@ fn emptiest_node<'a>(view: &'a View, class: StorageClass<'_>) -> Option<&'a str>
     let allowed = view.list(&NODES, None).filter(|node| class.allows(&node.metadata().labels));
     let ranked = allowed.filter_map(|object| {
         let value = value_of(view, object)?;
-        let (node, name) = (Node(&value), &*object.key().name);
+        let node = Node(&value);
+        let name = &*object.key().name;
         let volumes = || view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, name).count();
         (node.is_ready() && !node.spec().unschedulable()).then(|| (node.spec().taints().len(), volumes(), name))
     });

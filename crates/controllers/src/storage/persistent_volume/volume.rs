@@ -69,7 +69,8 @@ fn reclaim(object: &Object, volume: PersistentVolume<'_>) -> Vec<Action> {
         }
         "Delete" if volume.local_node().is_some() && !object.is_terminating() => {
             // At the revision that was read: a change of the policy to Retain must win.
-            let (key, revision) = (object.key().clone(), Some(object.revision()));
+            let key = object.key().clone();
+            let revision = Some(object.revision());
             vec![Action::Delete { key, uid: None, revision, propagation: None, grace_period: None }]
         }
         _ => Vec::from_iter(enter(object, volume, "Released", None)),

@@ -70,7 +70,8 @@ async fn viewer(cluster: &Cluster) -> String {
 async fn a_link_works_once_and_for_five_minutes() {
     let cluster = cluster().await;
     assert_eq!(ask(&cluster, "", LINKS, &[]).await.status(), 403);
-    let (used, late) = (code(&cluster, &cluster.token()).await, code(&cluster, &cluster.token()).await);
+    let used = code(&cluster, &cluster.token()).await;
+    let late = code(&cluster, &cluster.token()).await;
     assert_eq!(ask(&cluster, &format!("{TOKEN_PREFIX}{used}"), PODS, &[]).await.status(), 401, "a code is no token");
     let session = redeem(&cluster, &used).await.unwrap();
     assert_eq!(redeem(&cluster, &used).await, None);
@@ -101,8 +102,8 @@ async fn a_session_and_its_watches_end_with_its_certificate_or_at_sign_out() {
     let offer = value(send(&cluster, certified).await).await;
     let short = redeem(&cluster, offer["links"][0].as_str().unwrap().split_once('=').unwrap().1).await.unwrap();
     for (session, seconds) in [(sign_in(&cluster, &cluster.token()).await, 0), (short, 60)] {
-        let (began, watch) =
-            (tokio::time::Instant::now(), ask(&cluster, &session, &format!("{PODS}?watch=1"), &[]).await);
+        let began = tokio::time::Instant::now();
+        let watch = ask(&cluster, &session, &format!("{PODS}?watch=1"), &[]).await;
         if seconds == 0 {
             assert_eq!(ask(&cluster, &session, "DELETE /coracle/v1/dashboard/session", &[OWN]).await.status(), 200);
         }
@@ -131,7 +132,8 @@ async fn other_origins_and_the_proxy_cannot_use_a_session() {
 
 #[test]
 fn a_users_new_links_push_out_only_that_users_old_ones() {
-    let (sessions, now) = (Sessions::default(), coracle_base::Timestamp::EPOCH);
+    let sessions = Sessions::default();
+    let now = coracle_base::Timestamp::EPOCH;
     let offer = |user: &str| sessions.offer(Session::new(UserInfo::admin(user), None, now + LINK_LIFE), now);
     let other = offer("joe").unwrap();
     let codes: Vec<_> = (0..40).map(|_| offer("jane").unwrap()).collect();
@@ -159,10 +161,8 @@ async fn a_user_sees_only_the_calls_within_readable_namespaces() {
         );
     }
     for (pod, namespace) in pods.iter().flat_map(|pod| namespaces.map(|namespace| (pod, namespace))) {
-        let (from, to) = (
-            pod.object["metadata"]["uid"].as_str().unwrap().into(),
-            Destination { host: format!("a.{namespace}.svc"), port: 80 },
-        );
+        let from = pod.object["metadata"]["uid"].as_str().unwrap().into();
+        let to = Destination { host: format!("a.{namespace}.svc"), port: 80 };
         drop(coracle_network::dialer::dial_from_pod(&cluster.server().api.data_plane, &from, &to).await);
     }
     let admin = cluster.token();
@@ -184,7 +184,8 @@ fn all_files_of_the_page_are_served_and_stay_under_300_kb() {
 #[tokio::test(start_paused = true)]
 async fn a_session_ends_with_the_revocation_of_the_certificate_that_made_it() {
     let cluster = cluster().await;
-    let (server, mut certified) = (cluster.server(), request("", LINKS, &[], &json!({})));
+    let server = cluster.server();
+    let mut certified = request("", LINKS, &[], &json!({}));
     let expires = server.replica.now().wall + Duration::from_hours(1);
     let holder = Holder::User { name: "joe".into(), signed_at: server.replica.view().revision() };
     certified.extensions_mut().insert(Certified { user: UserInfo::admin("joe"), expires });

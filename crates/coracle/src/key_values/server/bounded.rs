@@ -71,7 +71,8 @@ impl Count {
                 return Err(format!("the answer has more than {VALUES_MAX} values"));
             }
             if self.missing == 0 {
-                (self.bytes, self.values) = (0, 0);
+                self.bytes = 0;
+                self.values = 0;
             }
         }
     }

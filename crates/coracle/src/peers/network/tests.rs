@@ -68,7 +68,8 @@ impl TestMember {
 #[tokio::test]
 async fn a_member_is_let_in_by_its_certificate_and_the_list_together() {
     let authority = Authority::generate("coracle-peer-ca").unwrap();
-    let (one, other) = (member(1, &authority).await, member(2, &authority).await);
+    let one = member(1, &authority).await;
+    let other = member(2, &authority).await;
     assert_eq!(one.greets(&other).await, "Unknown");
     other.network.roster.update(vec![one.record(Wants::Auto)]);
     assert_eq!(one.greets(&other).await, "welcome");
@@ -83,7 +84,8 @@ async fn a_member_is_let_in_by_its_certificate_and_the_list_together() {
 #[tokio::test]
 async fn a_member_that_is_removed_loses_its_open_connections() {
     let authority = Authority::generate("coracle-peer-ca").unwrap();
-    let (one, other) = (member(1, &authority).await, member(2, &authority).await);
+    let one = member(1, &authority).await;
+    let other = member(2, &authority).await;
     let roster = &other.network.roster;
     roster.update(vec![one.record(Wants::Auto)]);
     roster.regroup(vec![MemberId(1), MemberId(2)]);
@@ -108,8 +110,10 @@ async fn a_member_that_is_removed_loses_its_open_connections() {
 
 #[tokio::test]
 async fn another_clusters_member_gets_no_further_than_the_handshake() {
-    let (ours, theirs) = (Authority::generate("a").unwrap(), Authority::generate("b").unwrap());
-    let (one, other) = (member(1, &ours).await, member(2, &theirs).await);
+    let ours = Authority::generate("a").unwrap();
+    let theirs = Authority::generate("b").unwrap();
+    let one = member(1, &ours).await;
+    let other = member(2, &theirs).await;
     other.network.roster.update(vec![one.record(Wants::Auto)]);
     let refused = one.greets(&other).await;
     assert!(refused.contains("certificate"), "{refused}");
@@ -128,7 +132,8 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 #[tokio::test]
 async fn members_that_only_dial_meet_through_a_worker_and_return_to_the_direct_path() {
     let authority = Authority::generate("coracle-peer-ca").unwrap();
-    let (one, two) = (member_at(1, &authority, Some(1)).await, member_at(2, &authority, Some(1)).await);
+    let one = member_at(1, &authority, Some(1)).await;
+    let two = member_at(2, &authority, Some(1)).await;
     let open = member(3, &authority).await;
     let closed =
         |member: &TestMember| MemberRecord { addresses: vec!["127.0.0.1:1".into()], ..member.record(Wants::Auto) };

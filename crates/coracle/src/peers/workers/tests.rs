@@ -25,7 +25,8 @@ async fn start(folder: &tempfile::TempDir) -> [Cluster; 3] {
         let token = desk.worker_token(PATIENCE).await.unwrap();
         machine(name).join(desk.address().unwrap().to_string(), token).worker().start().await.unwrap()
     };
-    let (hostile, other) = (join("hostile").await, join("other").await);
+    let hostile = join("hostile").await;
+    let other = join("other").await;
     hostile.server().replica.read().await.unwrap();
     [desk, hostile, other]
 }
@@ -35,7 +36,8 @@ fn network(cluster: &Cluster) -> Arc<Network> {
 }
 
 async fn until(what: &str, holds: impl Fn() -> bool) {
-    let (began, mut looks) = (Instant::now(), tokio::time::interval(Duration::from_millis(20)));
+    let began = Instant::now();
+    let mut looks = tokio::time::interval(Duration::from_millis(20));
     while !holds() {
         assert!(looks.tick().await < began + PATIENCE, "{what}");
     }
@@ -66,7 +68,8 @@ async fn the_certificate_of_a_worker_opens_no_route_of_full_members() {
             let (method, path) = route.split_once(' ').unwrap();
             let request = || bulk::request(method.parse().unwrap(), path, Body::empty());
             let plain = network.bulk(to).await.unwrap().send_request(request()).await.unwrap();
-            let (admin, (mut parts, body)) = (UserInfo::admin("admin"), request().into_parts());
+            let admin = UserInfo::admin("admin");
+            let (mut parts, body) = request().into_parts();
             let as_admin = network.pass_on(to, &admin, &mut parts, body, None).await.unwrap();
             assert_eq!([plain.status(), as_admin.status()], [403; 2], "{route} at {to:?}");
         }
@@ -81,7 +84,8 @@ async fn the_certificate_of_a_worker_opens_no_route_of_full_members() {
 async fn a_worker_can_neither_send_a_message_of_the_group_nor_tell_a_member_that_it_is_removed() {
     let folder = tempfile::tempdir().unwrap();
     let [desk, hostile, _other] = start(&folder).await;
-    let (of_desk, network) = (network(&desk), network(&hostile));
+    let of_desk = network(&desk);
+    let network = network(&hostile);
     let mut stream = network.connect(DESK, CONTROL).await.unwrap();
     frame::greet(&mut stream, &json!({"protocol": 1, "port": hostile.address().unwrap().port()})).await.unwrap();
     frame::write(&mut stream, &PeerMessage::Removed.encode()).await.unwrap();
@@ -102,7 +106,8 @@ async fn a_worker_can_neither_send_a_message_of_the_group_nor_tell_a_member_that
 async fn a_worker_learns_which_interfaces_a_pod_may_import_without_the_roles() {
     let desk = Cluster::builder().nodes(0).start().await.unwrap();
     desk.apply(POD).await.unwrap();
-    let (server, mut feed) = (desk.server(), Feed::new("desk".into(), vec!["a:b/c@1.0.0".into(), "a:b/d".into()]));
+    let server = desk.server();
+    let mut feed = Feed::new("desk".into(), vec!["a:b/c@1.0.0".into(), "a:b/d".into()]);
     let record = MemberRecord { name: "desk".into(), ..MemberRecord::voter(DESK) };
     server.replica.propose(record.create(&server.replica.view()).unwrap()).await.unwrap().unwrap();
     let mut mirror = coracle_store::Store::new(coracle_store::StoreOptions::default());

@@ -9,8 +9,10 @@ use super::*;
 
 #[test]
 fn an_archive_whose_top_is_a_link_to_another_folder_is_refused() {
-    let (other, node) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (mut honest, mut tar) = (Vec::new(), tar::Builder::new(Vec::new()));
+    let other = tempfile::tempdir().unwrap();
+    let node = tempfile::tempdir().unwrap();
+    let mut honest = Vec::new();
+    let mut tar = tar::Builder::new(Vec::new());
     pack(other.path(), &mut honest).unwrap();
     for entry in tar::Archive::new(honest.as_slice()).entries().unwrap() {
         let entry = entry.unwrap();

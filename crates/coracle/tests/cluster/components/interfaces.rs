@@ -37,7 +37,8 @@ impl<T: 'static> feed::HostWithStore<T> for HasCaller<Feed> {
 async fn a_host_function_knows_its_caller_and_has_a_state_that_ends_with_the_container() {
     let (interface, seen) = interface();
     let cluster = with_image().clock(ClusterClock::Virtual).interface(interface.unrestricted()).start().await.unwrap();
-    let (one, other) = (ready(&cluster, pod("one", &[])).await, ready(&cluster, pod("other", &[])).await);
+    let one = ready(&cluster, pod("one", &[])).await;
+    let other = ready(&cluster, pod("other", &[])).await;
     assert_eq!(act(&one, "whoami", 0).await.unwrap(), "default/one/main as default of one on coracle");
     assert_eq!(act(&one, "tally", 41).await.unwrap(), "42");
     for (client, count) in [(&one, "1"), (&one, "2"), (&other, "1")] {
@@ -105,7 +106,8 @@ async fn an_interface_may_have_streams_and_asynchronous_functions_on_any_member(
 async fn a_host_function_that_panics_fails_hangs_or_blocks_costs_only_its_guest() {
     let (interface, seen) = interface();
     let cluster = with_image().interface(interface.unrestricted()).start().await.unwrap();
-    let (victim, bystander) = (ready(&cluster, pod("victim", &[])).await, ready(&cluster, pod("bystander", &[])).await);
+    let victim = ready(&cluster, pod("victim", &[])).await;
+    let bystander = ready(&cluster, pod("bystander", &[])).await;
     assert_fails(act(&victim, "panic", 0).await, CallErrorKind::Trap, "the host panicked: the host has a defect");
     assert_fails(act(&victim, "sing", 0).await, CallErrorKind::Trap, "the host refuses to sing");
     assert_eq!(act(&victim, "count", 0).await.unwrap(), "1");
@@ -127,7 +129,8 @@ async fn a_host_function_that_panics_fails_hangs_or_blocks_costs_only_its_guest(
 #[tokio::test]
 async fn a_later_call_of_an_instance_that_blocks_on_a_file_still_times_out() {
     let folder = tempfile::tempdir().unwrap();
-    let (file, pipe) = (folder.path().join("0"), folder.path().join("1"));
+    let file = folder.path().join("0");
+    let pipe = folder.path().join("1");
     std::fs::write(file, "text").unwrap();
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     let cluster = with_image().interface(interface().0.unrestricted().non_blocking()).start().await.unwrap();

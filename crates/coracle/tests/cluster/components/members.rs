@@ -118,7 +118,8 @@ async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_i
     let is_told = async || read(&plain, "namespaces/default/pods").await.to_string().contains(&words).then_some(());
     at_last("the scheduler says why the pods wait", PATIENCE, is_told).await;
 
-    let (address, token) = (plain.address().unwrap().to_string(), plain.join_token(PATIENCE).await.unwrap());
+    let address = plain.address().unwrap().to_string();
+    let token = plain.join_token(PATIENCE).await.unwrap();
     let offering = machine(trusting(), 1, "offering").join(&address, token).start().await.unwrap();
     let label = "interfaces.coracle.dev/test.plugin.host.v1";
     let client = deploy(&plain, 2, json!({})).await;

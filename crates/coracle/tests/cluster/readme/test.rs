@@ -7,8 +7,9 @@ use kube::runtime::{WatchStreamExt as _, watcher};
 
 async fn controller(client: kube::Client) -> Result<(), Box<dyn std::error::Error>> {
     // gives each team a key and an account
-    let (keys, accounts, post) =
-        (Api::default_namespaced(client.clone()), Api::default_namespaced(client.clone()), PostParams::default());
+    let keys = Api::default_namespaced(client.clone());
+    let accounts = Api::default_namespaced(client.clone());
+    let post = PostParams::default();
     let mut teams =
         Box::pin(watcher(Api::<Namespace>::all(client), Config::default().labels("team")).applied_objects());
     loop {

@@ -70,7 +70,8 @@ fn a_record_that_ends_at_any_byte_is_passed_over() {
         let case = Case::of(bytes);
         let record = case.record();
         // There are as many zeros behind it as make a sector.
-        let (before, after) = (&case.before[..record.end + SECTOR], &case.after[..record.end + SECTOR]);
+        let before = &case.before[..record.end + SECTOR];
+        let after = &case.after[..record.end + SECTOR];
         for end in record.clone() {
             let log = [&after[..end], &before[end..]].concat();
             assert_eq!(case.entries(&log), 1, "{bytes} bytes of which {} were written", end - record.start);
@@ -175,7 +176,8 @@ fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
     let (sender, queue) = channel();
     let send = move |index| sender.send((PersistId(index), batch(index, 10_000))).unwrap();
     send(2);
-    let (send, events) = (RefCell::new(Some(send)), RefCell::new(Vec::new()));
+    let send = RefCell::new(Some(send));
+    let events = RefCell::new(Vec::new());
     run(&case.directory, &mut log, &queue, &drop, &|event| {
         let has_waited = events.borrow().contains(&Event::Reserve(0));
         match event {

@@ -33,7 +33,8 @@ fn each(
 
 /// Checks the expression in a field of `parent`. `types` names the types that its result may have.
 fn check_expression(env: &Env, parent: &Value, field: &str, types: &[&str], path: &FieldPath, causes: &mut Causes) {
-    let (source, path) = (text(parent, field).trim(), path.child(field));
+    let source = text(parent, field).trim();
+    let path = path.child(field);
     if source.is_empty() {
         return causes.required(&path, &format!("{field} is not specified"));
     }
@@ -54,7 +55,8 @@ fn check_common(spec: &Value, path: &FieldPath, causes: &mut Causes) -> Env {
         env = env.with_variables();
     }
     each(spec, "variables", path, causes, &mut |variable, path, causes| {
-        let (name, source) = (text(variable, "name"), text(variable, "expression"));
+        let name = text(variable, "name");
+        let source = text(variable, "expression");
         if name.trim().is_empty() {
             causes.required(&path.child("name"), "name is not specified");
         } else if !is_identifier(name) {
@@ -71,7 +73,8 @@ fn check_common(spec: &Value, path: &FieldPath, causes: &mut Causes) -> Env {
 
 /// Checks a whole ValidatingAdmissionPolicy, because its name is a part of each annotation's key.
 pub(super) fn check_validating(policy: &Value, _: &FieldPath, causes: &mut Causes) {
-    let (spec, path) = (&policy["spec"], &FieldPath::new("spec"));
+    let spec = &policy["spec"];
+    let path = &FieldPath::new("spec");
     let env = check_common(spec, path, causes);
     let annotations = items(spec, "auditAnnotations").len();
     if items(spec, "validations").is_empty() && annotations == 0 {

@@ -24,7 +24,8 @@ pub(super) fn authorize(
     }
     let bound = context.view.typed::<Value>(&ObjectKey::new(policies.clone(), "", text(spec, "policyName")));
     let kind = &bound.as_deref().unwrap_or(object)["spec"]["paramKind"];
-    let (registry, reference) = (context.view.registry(), &spec["paramRef"]);
+    let registry = context.view.registry();
+    let reference = &spec["paramRef"];
     let verb = if reference["selector"].is_null() { "get" } else { "list" };
     let asked = ResourceAttributes {
         verb,

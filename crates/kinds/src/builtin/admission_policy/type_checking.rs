@@ -29,14 +29,16 @@ pub(super) fn check(registry: &Registry, spec: &Value) -> Value {
         base = base.variable("params", type_of(registry, resource));
     }
     let typed = |resource: &Resource| {
-        let (of, version) = (type_of(registry, resource), &resource.gvk.group_version);
+        let of = type_of(registry, resource);
+        let version = &resource.gvk.group_version;
         let mut env = base.clone().variable("object", of.clone()).variable("oldObject", of);
         compose(&mut env, spec);
         (format!("{}/{}, Kind={}", version.group, version.version, resource.gvk.kind), env)
     };
     let mut kinds: Vec<(String, Env)> = registry.resources().filter(is_named).take(KINDS_MAX).map(typed).collect();
     kinds.sort_by(|a, b| a.0.cmp(&b.0));
-    let (mut warnings, mut room) = (Vec::new(), WARNINGS_BYTES_MAX);
+    let mut warnings = Vec::new();
+    let mut room = WARNINGS_BYTES_MAX;
     for (index, validation) in items(spec, "validations").iter().enumerate() {
         for field in ["expression", "messageExpression"].into_iter().filter(|field| !text(validation, field).is_empty())
         {

@@ -211,7 +211,9 @@ fn check_list_type(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
         report.wrong(schema, at, "type", "must be array if x-kubernetes-list-type is specified");
     }
     report.one_of(schema, at, LIST_TYPE, &["atomic", "set", "map"]);
-    let (list_type, item, item_at) = (text(schema, LIST_TYPE), &schema["items"], &LazyPath::Field(at, "items"));
+    let list_type = text(schema, LIST_TYPE);
+    let item = &schema["items"];
+    let item_at = &LazyPath::Field(at, "items");
     match (list_type, text(item, "type")) {
         ("set", "array") if !matches!(text(item, LIST_TYPE), "" | "atomic") => {
             report.wrong(item, item_at, LIST_TYPE, ATOMIC);
@@ -229,7 +231,8 @@ fn check_list_type(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
 }
 
 fn check_list_keys(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
-    let (keys, item) = (items(schema, LIST_KEYS), &schema["items"]);
+    let keys = items(schema, LIST_KEYS);
+    let item = &schema["items"];
     if keys.is_empty() {
         report.wrong(schema, at, LIST_KEYS, "must not be empty if x-kubernetes-list-type is map");
     } else if keys.len() > ITEMS_MAX {

@@ -27,7 +27,8 @@ const NOT_IN_BRANCHES: [(&str, &str); 13] = [
 ];
 
 pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
-    let (kind, is_root) = (text(schema, "type"), matches!(at, LazyPath::Root));
+    let kind = text(schema, "type");
+    let is_root = matches!(at, LazyPath::Root);
     let [embedded, int_or_string, preserves] = [EMBEDDED, INT_OR_STRING, PRESERVE].map(|name| schema[name] == true);
     if schema.get("additionalProperties").is_some() {
         if is_root {

@@ -20,7 +20,8 @@ const NOT_A_PATH: &str = "must be a simple json path starting with .";
 /// `old` is the `spec` before an update, or null.
 pub(super) fn check_all(spec: &Value, old: &Value, causes: &mut Causes) {
     let top = FieldPath::new("spec");
-    let (versions, path) = (bounded(spec, "versions", &top, causes), top.child("versions"));
+    let versions = bounded(spec, "versions", &top, causes);
+    let path = top.child("versions");
     for (index, _) in versions.iter().enumerate().filter(|(_, version)| schema::of(version).is_null()) {
         causes.required(&path.index(index).child("schema.openAPIV3Schema"), "");
     }
@@ -123,7 +124,8 @@ fn check_column(column: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_selectable(version: &Value, parent: &FieldPath, causes: &mut Causes) {
-    let (fields, path) = (items(version, "selectableFields"), parent.child("selectableFields"));
+    let fields = items(version, "selectableFields");
+    let path = parent.child("selectableFields");
     if fields.len() > SELECTABLE_MAX {
         return causes.too_many(&path, fields.len(), SELECTABLE_MAX);
     }
@@ -131,7 +133,8 @@ fn check_selectable(version: &Value, parent: &FieldPath, causes: &mut Causes) {
         return causes.invalid(&path, "", "may only be set when `version.schema.openAPIV3Schema` is not included");
     }
     for (index, field) in fields.iter().enumerate() {
-        let (given, at) = (text(field, "jsonPath"), path.index(index).child("jsonPath"));
+        let given = text(field, "jsonPath");
+        let at = path.index(index).child("jsonPath");
         match resolve(schema::of(version), given) {
             _ if given.is_empty() => causes.required(&at, ""),
             _ if given.contains('[') => causes.invalid(&at, given, "is an invalid path: array notation is not allowed"),

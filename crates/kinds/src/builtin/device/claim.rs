@@ -205,8 +205,10 @@ fn check_reference(name: &str, devices: &Value, path: &FieldPath, causes: &mut C
 }
 
 fn check_status(claim: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (status, path) = (&claim["status"], path.child("status"));
-    let (allocation, before) = (&status["allocation"], &old["status"]["allocation"]);
+    let status = &claim["status"];
+    let path = path.child("status");
+    let allocation = &status["allocation"];
+    let before = &old["status"]["allocation"];
     if allocation.is_null() && !items(status, "reservedFor").is_empty() {
         causes.forbidden(&path.child("reservedFor"), "may not be specified when `allocated` is not set");
     }

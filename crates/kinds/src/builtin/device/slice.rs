@@ -122,7 +122,8 @@ fn check_exactly_one(value: &Value, names: &[&str], path: &FieldPath, causes: &m
 
 fn check_attributes(attributes: &Value, path: &FieldPath, causes: &mut Causes) {
     for (name, attribute) in attributes.as_object().into_iter().flatten() {
-        let (at, why) = (path.key(name), "exactly one value must be specified");
+        let at = path.key(name);
+        let why = "exactly one value must be specified";
         if let Some(version) = attribute["version"].as_str().filter(|version| semver::Version::parse(version).is_err())
         {
             causes.invalid(&at.child("version"), version, "must be a string compatible with semver.org spec 2.0.0");

@@ -101,13 +101,15 @@ pub(crate) fn template_fields() -> Vec<FieldRule> {
 }
 
 fn check_generated(job: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (spec, selector) = (&job["spec"], &job["spec"]["selector"]);
+    let spec = &job["spec"];
+    let selector = &job["spec"]["selector"];
     if spec["manualSelector"] == true || selector.is_null() {
         return;
     }
     let labels = LABELS.map(|(name, source)| (name.to_owned(), text(&job["metadata"], source).to_owned()));
     for (name, expected) in &labels {
-        let (at, why) = (path.child("spec.template.metadata.labels").key(name), format!("must be '{expected}'"));
+        let at = path.child("spec.template.metadata.labels").key(name);
+        let why = format!("must be '{expected}'");
         let given = &spec["template"]["metadata"]["labels"];
         match given[name].as_str() {
             None => causes.required(&at, &why),
@@ -121,7 +123,8 @@ fn check_generated(job: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_host_name(job: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (name, completions) = (text(&job["metadata"], "name"), number(&job["spec"], "completions"));
+    let name = text(&job["metadata"], "name");
+    let completions = number(&job["spec"], "completions");
     let longest = format!("{name}-{}", completions - 1);
     if job["spec"]["completionMode"] == "Indexed" && completions > 0 && !dns_label(&longest).is_empty() {
         causes.invalid(
@@ -170,7 +173,8 @@ fn check_mode(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_exit_codes(requirement: &Value, path: &FieldPath, causes: &mut Causes) {
     const CODES_MAX: usize = 255;
-    let (codes, at) = (items(requirement, "values"), path.child("values"));
+    let codes = items(requirement, "values");
+    let at = path.child("values");
     if codes.is_empty() {
         return causes.invalid(&at, requirement["values"].clone(), "at least one value is required");
     }
@@ -213,13 +217,15 @@ fn check_failure_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_success_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (policy, path, completions) =
-        (&spec["successPolicy"], path.child("successPolicy"), number(spec, "completions"));
+    let policy = &spec["successPolicy"];
+    let path = path.child("successPolicy");
+    let completions = number(spec, "completions");
     if !policy.is_null() && spec["completionMode"] != "Indexed" {
         return causes.invalid(&path, shown("batch.v1.SuccessPolicy", policy), NEEDS_INDEXES);
     }
     for (index, rule) in items(policy, "rules").iter().enumerate().take(RULES_MAX) {
-        let (at, count) = (path.child("rules").index(index), rule["succeededCount"].as_i64());
+        let at = path.child("rules").index(index);
+        let count = rule["succeededCount"].as_i64();
         let mut limits = vec![(completions, "specified completions")];
         if let Some(listed) = rule["succeededIndexes"].as_str() {
             let indexes = Indexes::parse(listed, completions).inspect_err(|why| {
@@ -240,7 +246,8 @@ fn check_success_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (has_policy, replacement) = (!spec["podFailurePolicy"].is_null(), text(spec, "podReplacementPolicy"));
+    let has_policy = !spec["podFailurePolicy"].is_null();
+    let replacement = text(spec, "podReplacementPolicy");
     let supported: &[&str] = if has_policy { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
     if !spec["podReplacementPolicy"].is_null() && !supported.contains(&replacement) {
         causes.not_supported(&path.child("podReplacementPolicy"), replacement, supported);
@@ -258,7 +265,8 @@ fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_completions(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (completions, at) = (&spec["completions"], path.child("completions"));
+    let completions = &spec["completions"];
+    let at = path.child("completions");
     if spec["completionMode"] != "Indexed" {
         causes.immutable(&at, completions, &old["completions"]);
     } else if ![&Value::Null, &old["completions"], &spec["parallelism"]].contains(&completions) {
@@ -268,7 +276,9 @@ fn check_completions(spec: &Value, old: &Value, path: &FieldPath, causes: &mut C
 
 /// The template is immutable. A queue may change metadata, placement and resources while the Job is suspended and runs no pod.
 fn check_template_change(job: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (template, before, at) = (&job["spec"]["template"], &old["spec"]["template"], path.child("spec.template"));
+    let template = &job["spec"]["template"];
+    let before = &old["spec"]["template"];
+    let at = path.child("spec.template");
     let has_stopped = old["status"]["startTime"].is_null() || holds(old, "Suspended");
     if old["spec"]["suspend"] != true || !has_stopped || number(&old["status"], "active") > 0 {
         return causes.immutable_as(&at, "core.v1.PodTemplateSpec", template, before);

@@ -51,8 +51,12 @@ fn check_conditions(job: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_fields(job: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (spec, status, path) = (&job["spec"], &job["status"], path.child("status"));
-    let (start, end, complete) = (time(job, "startTime"), time(job, "completionTime"), holds(job, "Complete"));
+    let spec = &job["spec"];
+    let status = &job["status"];
+    let path = path.child("status");
+    let start = time(job, "startTime");
+    let end = time(job, "completionTime");
+    let complete = holds(job, "Complete");
     let finished = complete || holds(job, "Failed");
     if complete && end.is_none() {
         causes.required(&path.child("completionTime"), "completionTime is required for Complete jobs");
@@ -91,7 +95,8 @@ fn check_fields(job: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_indexes(job: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (status, path) = (&job["status"], path.child("status"));
+    let status = &job["status"];
+    let path = path.child("status");
     let [completed, failed] = ["completedIndexes", "failedIndexes"].map(|name| {
         Indexes::parse(text(status, name), number(&job["spec"], "completions"))
             .inspect_err(|why| {
@@ -109,7 +114,9 @@ fn check_indexes(job: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_change(job: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (status, before, path) = (&job["status"], &old["status"], path.child("status"));
+    let status = &job["status"];
+    let before = &old["status"];
+    let path = path.child("status");
     for name in ["Failed", "Complete", "FailureTarget", "SuccessCriteriaMet"] {
         if holds(old, name) && !holds(job, name) {
             causes.invalid_without_value(

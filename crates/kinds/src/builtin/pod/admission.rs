@@ -179,10 +179,12 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
 
 /// A pod tolerates a failing node for a while, unless it says otherwise: when it is created, and whenever it changes.
 pub(super) fn add_default_tolerations(context: &StrategyContext<'_>, pod: &mut Value) {
-    let (seconds, spec) = (context.view.settings().pod_toleration_seconds, &mut pod["spec"]);
+    let seconds = context.view.settings().pod_toleration_seconds;
+    let spec = &mut pod["spec"];
     for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
         let tolerates = |toleration: &Value| {
-            let (taint, effect) = (text(toleration, "key"), text(toleration, "effect"));
+            let taint = text(toleration, "key");
+            let effect = text(toleration, "effect");
             (taint == key || taint.is_empty()) && (effect == "NoExecute" || effect.is_empty())
         };
         if !items(spec, "tolerations").iter().any(tolerates) {

@@ -33,7 +33,8 @@ pub(super) fn default_pod(view: &View, pod: &mut Value) -> Result<(), String> {
     for (containers, kind) in [("containers", "container"), ("initContainers", "init container")] {
         for container in items_mut(&mut pod["spec"], containers) {
             for (word, amounts) in defaults.iter().filter(|(_, amounts)| !amounts.is_empty()) {
-                let (list, mut added) = (&mut container["resources"][format!("{word}s")], Vec::new());
+                let list = &mut container["resources"][format!("{word}s")];
+                let mut added = Vec::new();
                 for (name, amount) in amounts {
                     if list[name].is_null() {
                         list[name] = Value::clone(amount);

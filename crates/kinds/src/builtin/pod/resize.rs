@@ -37,7 +37,9 @@ pub(super) fn check(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cau
     check_removal(new, old, path, causes);
     let mut changes_others = changes_fixed(new, old);
     for (list, _) in CONTAINER_LISTS {
-        let (new, old, path) = (items(new, list), items(old, list), path.child(list));
+        let new = items(new, list);
+        let old = items(old, list);
+        let path = path.child(list);
         if new.len() != old.len() {
             causes.forbidden(&path, &format!("{list} may not be added or removed on resize"));
             continue;
@@ -68,7 +70,8 @@ fn check_removal(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
 
 /// Whether a container or a spec changes a resource that cannot be resized.
 fn changes_fixed(new: &Value, old: &Value) -> bool {
-    let (new, old) = (&new["resources"], &old["resources"]);
+    let new = &new["resources"];
+    let old = &old["resources"];
     let changes = |list: &str| {
         let mut fixed = entries(new, list).filter(|(name, _)| !RESIZABLE.contains(&name.as_str()));
         fixed.any(|(name, amount)| quantity(amount) != quantity(&old[list][name]))

@@ -80,7 +80,8 @@ pub(super) const FIELDS: Fields = Fields::Only(&[
 /// A pod's row.
 pub(super) fn row(pod: &Value, now: Now) -> Row {
     let summary = Summary::of(pod);
-    let (spec, status) = (&pod["spec"], &pod["status"]);
+    let spec = &pod["spec"];
+    let status = &pod["status"];
     let mut row = table::row([
         name(pod),
         format!("{}/{}", summary.ready, summary.total).into(),
@@ -147,7 +148,8 @@ struct Summary {
 
 impl Summary {
     fn of(pod: &Value) -> Self {
-        let (spec, status) = (&pod["spec"], &pod["status"]);
+        let spec = &pod["spec"];
+        let status = &pod["status"];
         let sidecars =
             items(spec, "initContainers").iter().filter(|container| Container(container).is_sidecar()).count();
         let mut summary = Self {
@@ -186,7 +188,8 @@ impl Summary {
             if sidecar {
                 sidecar_restarts.add(container);
             }
-            let (terminated, waiting) = (&container["state"]["terminated"], &container["state"]["waiting"]);
+            let terminated = &container["state"]["terminated"];
+            let waiting = &container["state"]["waiting"];
             if !terminated.is_null() && terminated["exitCode"].as_i64().unwrap_or(0) == 0 {
                 continue;
             }
@@ -208,7 +211,8 @@ impl Summary {
 
     /// Visits the containers in reverse, so that the first one's reason wins.
     fn count_containers(&mut self, pod: &Value) {
-        let (mut running, mut failure) = (false, None);
+        let mut running = false;
+        let mut failure = None;
         for container in items(&pod["status"], "containerStatuses").iter().rev() {
             self.restarts.add(container);
             let state = &container["state"];

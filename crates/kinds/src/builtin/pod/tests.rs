@@ -187,7 +187,8 @@ fn a_status_keeps_the_spec_and_the_class() {
 fn a_container_that_is_not_restarted_stays_ended() {
     let status = |state: Value| json!({"containerStatuses": [{"name": "a", "state": state}]});
     let pod = |state: Value| json!({"spec": {"restartPolicy": "Never"}, "status": status(state)});
-    let (old, new) = (pod(json!({"terminated": {"exitCode": 1}})), pod(json!({"running": {}})));
+    let old = pod(json!({"terminated": {"exitCode": 1}}));
+    let new = pod(json!({"running": {}}));
     assert_eq!(
         texts(rules().validate(&new, Some(&old), "status")),
         ["status.containerStatuses[0].state: Forbidden: may not be transitioned to non-terminated state"]

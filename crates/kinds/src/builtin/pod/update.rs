@@ -58,7 +58,8 @@ fn check_containers(new: &[Value], old: &[Value], path: &FieldPath, causes: &mut
         return false;
     }
     for (index, container) in new.iter().enumerate() {
-        let (image, at) = (text(container, "image"), path.index(index).child("image"));
+        let image = text(container, "image");
+        let at = path.index(index).child("image");
         if image.is_empty() {
             causes.required(&at, "");
         }
@@ -70,7 +71,8 @@ fn check_containers(new: &[Value], old: &[Value], path: &FieldPath, causes: &mut
 }
 
 fn check_deadline(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) -> bool {
-    let (new, old) = (new["activeDeadlineSeconds"].as_i64(), old["activeDeadlineSeconds"].as_i64());
+    let new = new["activeDeadlineSeconds"].as_i64();
+    let old = old["activeDeadlineSeconds"].as_i64();
     match (new, old) {
         (Some(new), _) if !(0..=i64::from(i32::MAX)).contains(&new) => {
             causes.invalid(path, new, "must be between 0 and 2147483647, inclusive");
@@ -126,7 +128,8 @@ fn check_rest(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// A pod that is not scheduled yet may still be narrowed down.
 fn relax_gated(kept: &mut Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (new_labels, old_labels) = (&kept["nodeSelector"], &old["nodeSelector"]);
+    let new_labels = &kept["nodeSelector"];
+    let old_labels = &old["nodeSelector"];
     if !same(new_labels, old_labels) {
         let kept_all = old_labels.as_object().is_none_or(|map| map.iter().all(|(k, v)| new_labels.get(k) == Some(v)));
         if !kept_all {
@@ -139,7 +142,9 @@ fn relax_gated(kept: &mut Value, old: &Value, path: &FieldPath, causes: &mut Cau
 
 /// Checks a new status.
 pub(super) fn check_status(new: &Value, old: &Value, causes: &mut Causes) {
-    let (status, was, path) = (&new["status"], &old["status"], FieldPath::new("status"));
+    let status = &new["status"];
+    let was = &old["status"];
+    let path = FieldPath::new("status");
     for (index, condition) in items(status, "conditions").iter().enumerate() {
         let kind = text(condition, "type");
         let at = path.child("conditions").index(index);
@@ -215,15 +220,19 @@ fn equal(a: &Value, b: &Value) -> bool {
 fn difference(old: &Value, new: &Value) -> String {
     const AROUND: usize = 3;
     let pretty = |value: &Value| serde_json::to_string_pretty(value).unwrap_or_default();
-    let (old, new) = (pretty(old), pretty(new));
-    let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
+    let old = pretty(old);
+    let new = pretty(new);
+    let old: Vec<&str> = old.lines().collect();
+    let new: Vec<&str> = new.lines().collect();
     let head = old.iter().zip(&new).take_while(|(a, b)| a == b).count();
     let shortest = old.len().min(new.len()) - head;
     let tail = old.iter().rev().zip(new.iter().rev()).take(shortest).take_while(|(a, b)| a == b).count();
     let start = head.saturating_sub(AROUND);
-    let (old_end, new_end) = (old.len() - tail, new.len() - tail);
+    let old_end = old.len() - tail;
+    let new_end = new.len() - tail;
     let end = (old_end + AROUND).min(old.len());
-    let (old_count, new_count) = (end - start, new_end + (end - old_end) - start);
+    let old_count = end - start;
+    let new_count = new_end + (end - old_end) - start;
     let line = start + 1;
     let mut text = format!("@@ -{line},{old_count} +{line},{new_count} @@\n");
     let lines = old[start..head].iter().map(|line| (' ', line));

@@ -155,8 +155,8 @@ fn null_selectors(spec: &Value, at: &str, warnings: &mut Vec<String>) {
     for kind in ["podAffinity", "podAntiAffinity"] {
         let Some(affinity) = spec["affinity"].get(kind) else { continue };
         let path = format!("{at}spec.affinity.{kind}");
-        let (required, preferred) =
-            ("requiredDuringSchedulingIgnoredDuringExecution", "preferredDuringSchedulingIgnoredDuringExecution");
+        let required = "requiredDuringSchedulingIgnoredDuringExecution";
+        let preferred = "preferredDuringSchedulingIgnoredDuringExecution";
         for (index, term) in items(affinity, required).iter().enumerate() {
             if term["labelSelector"].is_null() {
                 warnings.push(format!("{path}.{required}[{index}].labelSelector: {NULL_SELECTOR}"));
@@ -214,7 +214,8 @@ impl<'a> Ports<'a> {
             let path = format!("{path}.ports[{index}]");
             let of = |port: &Value| (port["containerPort"].clone(), port["protocol"].clone(), port["hostPort"].clone());
             let name = text(port, "name");
-            let (mut same, mut named) = (None, None);
+            let mut same = None;
+            let mut named = None;
             for (number, (before, at)) in self.seen.iter().enumerate() {
                 if of(before) == of(port) && before["hostIP"] == port["hostIP"] && same.is_none() {
                     same = Some(at);

@@ -22,7 +22,8 @@ const NODE_PORTS: &str = "node-ports";
 pub(super) fn deferred_ops(ranges: &Ranges, new: &Value, old: Option<&Value>) -> Vec<DeferredOp> {
     let mut plan = Plan { owner: owner_of(new), deferred_ops: Vec::new() };
     plan.release(ADDRESSES, old.and_then(address_of), address_of(new));
-    let (had, has) = (old.map(node_ports_of).unwrap_or_default(), node_ports_of(new));
+    let had = old.map(node_ports_of).unwrap_or_default();
+    let has = node_ports_of(new);
     for port in &had {
         plan.release(NODE_PORTS, Some(*port), has.iter().find(|other| *other == port).copied());
     }
@@ -146,7 +147,8 @@ pub(super) fn check(context: &StrategyContext<'_>, object: &Value, old: Option<&
     for value in node_ports_of(object).into_iter().filter(|value| !had.contains(value)) {
         match state(context, &pool, object, value) {
             State::Outside => {
-                let (low, high) = (pool.low, pool.high);
+                let low = pool.low;
+                let high = pool.high;
                 let why = format!("provided port is not in the valid range. The range of valid ports is {low}-{high}");
                 port_fault(object, value, &why, &mut causes);
             }

@@ -19,7 +19,8 @@ const AFFINITY_MAX: i64 = 86_400;
 
 /// Validates a Service. An update is first checked against the old object.
 pub(super) fn check(object: &Value, old: Option<&Value>, causes: &mut Causes) {
-    let (spec, path) = (&object["spec"], FieldPath::new("spec"));
+    let spec = &object["spec"];
+    let path = FieldPath::new("spec");
     if let Some(old) = old {
         check_update(spec, &old["spec"], &path, causes);
     }
@@ -54,7 +55,8 @@ fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
     if !needs_cluster_ip(spec) || !needs_cluster_ip(old) || (is_headless(spec) && is_headless(old)) {
         return;
     }
-    let (new_ips, old_ips) = (items(spec, "clusterIPs"), items(old, "clusterIPs"));
+    let new_ips = items(spec, "clusterIPs");
+    let old_ips = items(old, "clusterIPs");
     let at = path.child("clusterIPs").index(0);
     match (new_ips.first(), old_ips.first()) {
         (None, Some(_)) => causes.invalid(&at, json!([]), "primary clusterIP can not be unset"),
@@ -64,7 +66,8 @@ fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
         _ => {}
     }
     if is_headless(spec) == is_headless(old) {
-        let (new, old) = (items(spec, "ipFamilies").first(), items(old, "ipFamilies").first());
+        let new = items(spec, "ipFamilies").first();
+        let old = items(old, "ipFamilies").first();
         if old.is_some() && new != old {
             let at = path.child("ipFamilies").index(0);
             causes.invalid(&at, spec["ipFamilies"].clone(), "may not change once set");
@@ -94,7 +97,8 @@ fn check_by_type(spec: &Value, path: &FieldPath, causes: &mut Causes) {
                     causes.forbidden(&path.child(field), "may not be set for ExternalName services");
                 }
             }
-            let (name, at) = (text(spec, "externalName"), path.child("externalName"));
+            let name = text(spec, "externalName");
+            let at = path.child("externalName");
             let name = name.strip_suffix('.').unwrap_or(name);
             if name.is_empty() {
                 causes.required(&at, "");
@@ -107,7 +111,8 @@ fn check_by_type(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_service_port(port: &Value, before: &[Value], several: bool, path: &FieldPath, causes: &mut Causes) {
-    let (name, at) = (text(port, "name"), path.child("name"));
+    let name = text(port, "name");
+    let at = path.child("name");
     if name.is_empty() {
         if several {
             causes.required(&at, "");
@@ -142,7 +147,9 @@ fn check_affinity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// Whether addresses, families and their policy fit together, regardless of the cluster's families.
 pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (one, list, at) = (text(spec, "clusterIP"), items(spec, "clusterIPs"), path.child("clusterIPs"));
+    let one = text(spec, "clusterIP");
+    let list = items(spec, "clusterIPs");
+    let at = path.child("clusterIPs");
     let whole = || spec["clusterIPs"].clone();
     match (one, list.first()) {
         ("", None) => {}
@@ -181,7 +188,8 @@ pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Cau
 }
 
 fn check_families(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (families, at) = (items(spec, "ipFamilies"), path.child("ipFamilies"));
+    let families = items(spec, "ipFamilies");
+    let at = path.child("ipFamilies");
     for (index, family) in families.iter().enumerate() {
         let name = family.as_str().unwrap_or_default();
         causes.supported(&at.index(index), name, &["IPv4", "IPv6"]);
@@ -221,7 +229,8 @@ fn check_load_balancer(object: &Value, old: Option<&Value>, path: &FieldPath, ca
     const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
     let spec = &object["spec"];
     let is_balanced = text(spec, "type") == "LoadBalancer";
-    let (ranges, at) = (items(spec, "loadBalancerSourceRanges"), path.child("LoadBalancerSourceRanges"));
+    let ranges = items(spec, "loadBalancerSourceRanges");
+    let at = path.child("LoadBalancerSourceRanges");
     let annotation = &object["metadata"]["annotations"][RANGES];
     if !ranges.is_empty() {
         if !is_balanced {
@@ -254,7 +263,8 @@ fn check_load_balancer(object: &Value, old: Option<&Value>, path: &FieldPath, ca
 }
 
 fn check_traffic(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let (policy, at) = (text(spec, "externalTrafficPolicy"), path.child("externalTrafficPolicy"));
+    let policy = text(spec, "externalTrafficPolicy");
+    let at = path.child("externalTrafficPolicy");
     if is_externally_accessible(spec) {
         causes.one_of(&at, policy, &["Cluster", "Local"]);
     } else if !policy.is_empty() {
@@ -266,7 +276,8 @@ fn check_traffic(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         let why = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
         causes.invalid(&path.child("healthCheckNodePort"), port, why);
     }
-    let (policy, at) = (spec["internalTrafficPolicy"].as_str(), path.child("internalTrafficPolicy"));
+    let policy = spec["internalTrafficPolicy"].as_str();
+    let at = path.child("internalTrafficPolicy");
     match policy {
         Some(policy) => causes.supported(&at, policy, &["Cluster", "Local"]),
         None if needs_node_port(spec) || text(spec, "type") == "ClusterIP" => causes.required(&at, ""),

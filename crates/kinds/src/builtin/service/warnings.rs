@@ -14,7 +14,8 @@ const OLD_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
 /// About a Service that is written.
 pub(super) fn of(object: &Value) -> Vec<String> {
     let spec = &object["spec"];
-    let (external, kind) = (items(spec, "externalIPs"), text(spec, "type"));
+    let external = items(spec, "externalIPs");
+    let kind = text(spec, "type");
     let mut warnings = Vec::new();
     let mut warn = |says: bool, text: &str| {
         if says {

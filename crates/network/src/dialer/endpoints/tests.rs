@@ -75,8 +75,10 @@ fn headless() -> Value {
 }
 
 fn to(service: &str, port: u16) -> ServicePort {
-    let (protocol, via) = (Protocol::Tcp, Via::Anyhow);
-    let (service, peer) = (ObjectKey::new(SERVICES, "shop", service), "10.0.0.1".into());
+    let protocol = Protocol::Tcp;
+    let via = Via::Anyhow;
+    let service = ObjectKey::new(SERVICES, "shop", service);
+    let peer = "10.0.0.1".into();
     ServicePort { service, port, protocol, peer, via, from: End::Node }
 }
 
@@ -95,11 +97,13 @@ fn tried(view: &View, to: &ServicePort) -> Vec<String> {
 
 #[test]
 fn remembered_endpoints_hold_for_one_revision_and_one_way_to_the_service() {
-    let (turns, mut local) = (Turns::default(), web());
+    let turns = Turns::default();
+    let mut local = web();
     local["spec"]["internalTrafficPolicy"] = "Local".into();
     let slices =
         [slice("web", 8080, &[("10.0.0.1", ""), ("10.0.0.2", "on n2")]), slice("web", 81, &[("10.0.0.3", "")])];
-    let (before, after) = (view(&[local.clone()], &slices[..1]), view(&[local], &slices));
+    let before = view(&[local.clone()], &slices[..1]);
+    let after = view(&[local], &slices);
     for (view, way, count) in [
         (&before, Via::Anyhow, 2),
         (&before, Via::Inside("n2".into()), 1),
@@ -116,7 +120,8 @@ fn only_ready_endpoints_are_tried_each_first_in_its_turn() {
     let endpoints = [("10.42.0.1", ""), ("10.42.0.2", "unready"), ("10.42.0.3", "terminating"), ("10.42.0.4", "")];
     let view = view(&[web()], &[slice("web", 3000, &endpoints), slice("web", 4000, &[("10.42.0.9", "")])]);
     assert_eq!(tried(&view, &to("web", 80)), ["10.42.0.1:3000", "10.42.0.4:3000", "10.42.0.9:4000"]);
-    let (turns, now) = (Turns::default(), Instant::now());
+    let turns = Turns::default();
+    let now = Instant::now();
     let next = || names(&turns.order(&to("web", 80), candidates(&view, &to("web", 80)).unwrap(), now));
     assert_eq!(next(), ["10.42.0.4:3000", "10.42.0.9:4000", "10.42.0.1:3000"]);
     assert_eq!(next(), ["10.42.0.9:4000", "10.42.0.1:3000", "10.42.0.4:3000"]);
@@ -164,11 +169,13 @@ fn a_client_stays_with_its_endpoint_for_the_services_time_and_moves_when_it_is_g
     let all = [("10.42.0.1", ""), ("10.42.0.2", ""), ("10.42.0.3", "")];
     let before = view(&[sticky.clone()], &[slice("web", 80, &all)]);
     let after = view(&[sticky], &[slice("web", 80, &all[..2])]);
-    let (turns, start) = (Turns::default(), Instant::now());
+    let turns = Turns::default();
+    let start = Instant::now();
     let connect = |view: &View, client: usize, at: u64| {
         let to = ServicePort { peer: format!("10.0.0.{client}"), ..to("web", 80) };
         let found = candidates(view, &to).unwrap();
-        let (affinity, now) = (found.affinity, start + Duration::from_secs(at));
+        let affinity = found.affinity;
+        let now = start + Duration::from_secs(at);
         let first = turns.order(&to, found, now).remove(0);
         turns.connected(&to, &first, affinity, now);
         first.address.to_string()

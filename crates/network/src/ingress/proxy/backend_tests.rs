@@ -33,7 +33,8 @@ impl Runtime for Pod {
     /// `/close` ends a connection that has had a request before, without an answer. `/early` answers before it reads the body.
     fn open(&self, spec: StreamSpec) -> Connecting {
         assert!(matches!(spec, StreamSpec::Port { port: 3000, from: None, .. }), "{spec:?}");
-        let (number, requests) = (self.connections.fetch_add(1, Ordering::Relaxed) + 1, AtomicUsize::new(0));
+        let number = self.connections.fetch_add(1, Ordering::Relaxed) + 1;
+        let requests = AtomicUsize::new(0);
         let service = service_fn(move |request: Request<Incoming>| {
             let closes = requests.fetch_add(1, Ordering::Relaxed) > 0 && request.uri().path() == "/close";
             async move {
@@ -115,7 +116,8 @@ impl Site {
                 "endpoints": [{"addresses": ["10.42.0.5"], "nodeName": "here", "targetRef": {"kind": "Pod", "uid": "pod"}}]}),
         ];
         let view = view_of(&[&objects, more].concat());
-        let (routes, plane) = (Routes::of(&view), plane(view, pod, None));
+        let routes = Routes::of(&view);
+        let plane = plane(view, pod, None);
         Self { proxy: Proxy { pool: Pool::new(Arc::clone(&plane)), plane, https_port: Some(8443) }, routes }
     }
 
@@ -219,7 +221,8 @@ async fn an_upload_that_outlasts_its_answer_ends_after_a_silent_minute_too() {
     for annotations in [json!({}), json!({"nginx.ingress.kubernetes.io/backend-protocol": "GRPC"})] {
         let (guard, dropped) = tokio::sync::oneshot::channel::<()>();
         let body = slow([50, 50, 3600].into_iter().inspect(move |_| _ = &guard));
-        let (site, began) = (Site::with(Pod::default(), annotations.clone(), &[]), tokio::time::Instant::now());
+        let site = Site::with(Pod::default(), annotations.clone(), &[]);
+        let began = tokio::time::Instant::now();
         assert_eq!(site.ask("192.0.2.1", Request::put("/early"), body).await, "200 early");
         let _ = dropped.await;
         assert_eq!(began.elapsed().as_secs(), 160, "{annotations}");
@@ -254,7 +257,8 @@ async fn a_short_body_of_http2_has_arrived_before_a_backend_can_answer() {
         (Version::HTTP_2, BUFFERED_BYTES_MAX + 1, 3, ("200", 0)),
         (Version::HTTP_11, 1, 3, ("200", 0)),
     ] {
-        let (began, body) = (tokio::time::Instant::now(), Declared(length, slow([pause].into_iter())));
+        let began = tokio::time::Instant::now();
+        let body = Declared(length, slow([pause].into_iter()));
         let answer = hasty.ask("192.0.2.1", post(version), Box::pin(body)).await;
         assert_eq!((&answer[..3], began.elapsed().as_secs()), expected, "{version:?}, {length} bytes");
     }

@@ -94,8 +94,8 @@ fn intruder(created: &str, hosts: &[&str]) -> Value {
 }
 
 fn shop(created: &str) -> Value {
-    let (rule, tls) =
-        (rule("shop.example", &[("/api", "Prefix", "a")]), json!({"hosts": ["*.example"], "secretName": "a"}));
+    let rule = rule("shop.example", &[("/api", "Prefix", "a")]);
+    let tls = json!({"hosts": ["*.example"], "secretName": "a"});
     ingress("i", created, json!({"ingressClassName": "coracle", "rules": [rule], "tls": [tls]}))
 }
 

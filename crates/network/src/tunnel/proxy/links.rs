@@ -49,7 +49,8 @@ pub(super) async fn rewrite(
         return Ok(response);
     }
     let (mut head, body) = response.into_parts();
-    let (mut pieces, mut page) = (body.into_data_stream(), Vec::new());
+    let mut pieces = body.into_data_stream();
+    let mut page = Vec::new();
     while let Some(piece) = pieces.next().await {
         page.extend_from_slice(&piece.map_err(|error| unreachable(&error.to_string()))?);
         if page.len() > PAGE_BYTES_MAX {
@@ -65,7 +66,8 @@ pub(super) async fn rewrite(
 
 /// The page with its new links; `None` if it would be too large.
 fn rewritten(page: &[u8], moved: impl Fn(&str) -> Option<String>) -> Option<Vec<u8>> {
-    let (mut changed, mut copied) = (Vec::new(), 0);
+    let mut changed = Vec::new();
+    let mut copied = 0;
     for tag in TAG.captures_iter(page).filter_map(|tag| tag.get(1).or_else(|| tag.get(2))) {
         for attribute in ATTRIBUTE.captures_iter(tag.as_bytes()) {
             let is_url = URL_ATTRIBUTES.iter().any(|name| attribute[1].eq_ignore_ascii_case(name.as_bytes()));

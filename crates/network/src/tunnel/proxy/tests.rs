@@ -158,9 +158,11 @@ fn target(resource: &str, port: Option<&str>, https: bool) -> Target {
 /// The response to a proxied request.
 async fn ask(target: Target, request: Request<Body>) -> Response<Incoming> {
     let (client, server) = tokio::io::duplex(64 << 10);
-    let (plane, target) = (shop(), std::sync::Mutex::new(Some(target)));
+    let plane = shop();
+    let target = std::sync::Mutex::new(Some(target));
     let service = service_fn(move |request: Request<Incoming>| {
-        let (plane, target) = (Arc::clone(&plane), target.lock().unwrap().take().expect("one request is made"));
+        let plane = Arc::clone(&plane);
+        let target = target.lock().unwrap().take().expect("one request is made");
         async move {
             let (parts, body) = request.into_parts();
             let answered = respond(&plane, target, &parts, Body::new(body)).await;

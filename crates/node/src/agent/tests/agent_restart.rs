@@ -265,7 +265,8 @@ fn a_container_that_still_waits_for_the_disk_at_an_orderly_stop_runs_afterwards(
 
 #[test]
 fn a_checkpoint_follows_an_object_that_only_the_next_start_reads() {
-    let (mut h, mut web) = (Harness::new(), pod("web"));
+    let mut h = Harness::new();
+    let mut web = pod("web");
     web["spec"]["containers"][0]["envFrom"] = json!([{"configMapRef": {"name": "settings"}}]);
     h.config_map("settings", json!({"COLOUR": "red"}));
     h.apply(web);

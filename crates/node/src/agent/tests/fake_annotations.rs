@@ -11,7 +11,8 @@ use crate::fake::FakeRuntime;
 #[test]
 fn fake_pods_outlast_their_process_without_a_write_or_an_event_and_end_on_time() {
     let mut h = Harness::new();
-    let (mut web, mut job) = (pod("web"), pod("job"));
+    let mut web = pod("web");
+    let mut job = pod("job");
     web["spec"]["initContainers"] = json!([{"name": "migrate", "image": "m"}]);
     web["spec"]["containers"][0]["readinessProbe"] = json!({"tcpSocket": {"port": 80}});
     job["spec"]["restartPolicy"] = json!("Never");

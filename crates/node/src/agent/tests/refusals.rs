@@ -141,7 +141,8 @@ fn a_running_pod_is_not_asked_again_when_the_agent_restarts() {
 #[test]
 fn what_a_failed_container_printed_is_its_message_only_where_that_is_asked_for() {
     let message = |policy: &str, message: Option<&str>| {
-        let (mut h, message) = (Harness::new(), message.map(str::to_owned));
+        let mut h = Harness::new();
+        let message = message.map(str::to_owned);
         let exit = Exit { code: 1, signal: None, reason: None, message, log_tail: Some("no disk\n".into()) };
         h.script("img", Script { exit: Some((secs(1), exit)), ..Script::runs() });
         let mut pod = pod("web");

@@ -105,7 +105,9 @@ fn containers_share_the_limit_of_their_pod_and_inherit_it_where_they_have_none()
         pod["spec"]["containers"].as_array_mut().unwrap().push(json!({"name": "d", "image": "img"}));
         pod["spec"]["resources"] = json!({"limits": {"memory": format!("{memory}Mi")}});
         run(&mut node, pod.clone());
-        let (own, none, whole) = (node.limits("c"), node.limits("d"), Some(memory << 20));
+        let own = node.limits("c");
+        let none = node.limits("d");
+        let whole = Some(memory << 20);
         assert_eq!((own.memory, own.shared.memory, none.memory), (Some(8 << 20), whole, whole));
         assert_eq!(node.status("p")["resources"], pod["spec"]["resources"]);
     }

@@ -16,7 +16,8 @@ fn running() -> Harness {
 
 /// The same, with the seconds for a stop and the tolerations of `kept`.
 fn running_with(stop: u64, tolerations: Value) -> Harness {
-    let (mut h, mut kept) = (Harness::new(), pod("kept"));
+    let mut h = Harness::new();
+    let mut kept = pod("kept");
     h.script("img", Script { stop_after: Some(secs(stop)), ..Script::runs() });
     kept["spec"]["tolerations"] = tolerations;
     h.apply(kept);

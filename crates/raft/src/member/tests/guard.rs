@@ -36,31 +36,47 @@ fn always_wrong(term: u64, last: u64) -> Vec<Forged> {
         forged("stands with another right", MessageType::MsgRequestPreVote, |m| (m.term, m.priority) = (term, -1)),
         forged("appends in no term", MessageType::MsgAppend, |m| m.commit = 1_000),
         forged("appends behind a falling term", MessageType::MsgAppend, |m| {
-            (m.term, m.index, m.log_term) = (term, last, term + 1);
+            m.index = last;
+            m.log_term = term + 1;
+            m.term = term;
         }),
         forged("appends what a committed entry forbids", MessageType::MsgAppend, |m| {
-            (m.term, m.index, m.log_term) = (term, last, 0);
+            m.term = term;
+            m.index = last;
+            m.log_term = 0;
             m.set_entries(vec![entry(last + 1, 0)].into());
         }),
         forged("appends a gap", MessageType::MsgAppend, |m| {
-            (m.term, m.index, m.log_term) = (term, last, term);
+            m.index = last;
+            m.log_term = term;
+            m.term = term;
             m.set_entries(vec![entry(last + 2, term)].into());
         }),
         forged("changes the group unreadably", MessageType::MsgAppend, |m| {
-            (m.term, m.index, m.log_term, m.commit) = (term, last, term, last + 1);
+            m.index = last;
+            m.log_term = term;
+            m.term = term;
+            m.commit = last + 1;
             m.set_entries(change(b"?").into());
         }),
         forged("ends a change that nobody began", MessageType::MsgAppend, |m| {
-            (m.term, m.index, m.log_term, m.commit) = (term, last, term, last + 1);
+            m.index = last;
+            m.log_term = term;
+            m.term = term;
+            m.commit = last + 1;
             m.set_entries(change(&Step::leave().encode()).into());
         }),
         forged("knows of more than there is", MessageType::MsgHeartbeat, |m| (m.term, m.commit) = (term, 1_000)),
         forged("has taken more than there is", MessageType::MsgAppendResponse, |m| (m.term, m.index) = (term, 1_000)),
         forged("hints beyond all numbers", MessageType::MsgAppendResponse, |m| {
-            (m.term, m.reject, m.reject_hint) = (term, true, u64::MAX);
+            m.term = term;
+            m.reject = true;
+            m.reject_hint = u64::MAX;
         }),
         forged("wants a snapshot by number", MessageType::MsgAppendResponse, |m| {
-            (m.term, m.reject, m.request_snapshot) = (term, true, 1_000);
+            m.term = term;
+            m.reject = true;
+            m.request_snapshot = 1_000;
         }),
         forged("forwards a read of nothing", MessageType::MsgReadIndex, |_| {}),
         forged("forwards a read of a term", MessageType::MsgReadIndex, |m| {
@@ -80,10 +96,12 @@ fn what_no_member_would_say_changes_nothing() {
     group.run_until(|group| (1..=3).all(|id| group.applied(MemberId(id)) == ["a"]));
     let leader = group.leader().unwrap();
     let follower = [1, 2, 3].map(MemberId).into_iter().find(|id| *id != leader).unwrap();
-    let (term, last) = (group.members[&leader].term(), group.members[&leader].status().last);
+    let term = group.members[&leader].term();
+    let last = group.members[&leader].status().last;
     for (from, to) in [(leader, follower), (follower, leader)] {
         for Forged { what, mut message } in always_wrong(term, last) {
-            (message.from, message.to) = (from.0, to.0);
+            message.from = from.0;
+            message.to = to.0;
             let outputs = group.members.get_mut(&to).unwrap().step(group.now, Input::Message(from, Message(message)));
             assert!(outputs.is_empty(), "member {to:?} was told what {what}, and answers {outputs:?}");
         }

@@ -39,7 +39,8 @@ impl Group {
 #[test]
 fn an_idle_group_sends_nothing_and_works_again_at_once() {
     let mut group = quiescent(3);
-    let (leader, sent) = (group.leader(), group.trace.len());
+    let leader = group.leader();
+    let sent = group.trace.len();
     group.pass(1_000);
     assert_eq!(group.trace.len(), sent);
     group.propose(1, "a");
@@ -86,7 +87,8 @@ fn a_group_quiesces_without_a_dead_member_and_brings_it_up_to_date_later() {
 fn under_random_faults_a_member_is_quiescent_only_while_heartbeats_would_change_nothing() {
     let mut quiescent_steps = 0;
     for seed in 0..20 {
-        let (size, mut rng) = (3 + seed % 2 * 2, Rng::seeded(seed));
+        let size = 3 + seed % 2 * 2;
+        let mut rng = Rng::seeded(seed);
         let mut group = quiescent(size);
         for round in 0..30 {
             let [one, other] = [(); 2].map(|()| MemberId(1 + rng.below(size)));

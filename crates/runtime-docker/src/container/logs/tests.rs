@@ -25,7 +25,8 @@ const ENDED: &[u8] = br#"{"Id":"docker-id","State":{"Running":false}}"#;
 
 /// The host's log of a container that has ended, once the runtime says that it has read everything.
 async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
-    let (folder, host) = (tempfile::tempdir().unwrap(), Arc::new(FakeHost::default()));
+    let folder = tempfile::tempdir().unwrap();
+    let host = Arc::new(FakeHost::default());
     let mut options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
     options.socket.clone_from(&engine.socket);
     let shared = Arc::new(Shared::new(options, folder.path().into(), Arc::clone(&host) as _));
@@ -56,7 +57,8 @@ async fn what_an_engine_did_not_tell_its_follower_before_the_container_ended_is_
 
 #[tokio::test]
 async fn a_log_that_breaks_off_is_asked_for_again_and_the_engines_own_words_are_not_the_containers() {
-    let (first, last) = (frame(1, 5_000, "first\n"), frame(1, 6_000, "last"));
+    let first = frame(1, 5_000, "first\n");
+    let last = frame(1, 6_000, "last");
     let words = b"Error grabbing logs: log reader evicted due to errors\n";
     let length = u32::try_from(words.len()).unwrap().to_be_bytes();
     let broken = [&first[..], &[3, 0, 0, 0], &length, words].concat();
@@ -73,7 +75,8 @@ async fn a_log_that_breaks_off_is_asked_for_again_and_the_engines_own_words_are_
 
 #[tokio::test]
 async fn a_long_line_of_a_terminal_has_no_times_in_it() {
-    let (stamp, long) = (stamp(5_000), "x".repeat(terminal::PIECE_BYTES));
+    let stamp = stamp(5_000);
+    let long = "x".repeat(terminal::PIECE_BYTES);
     let whole = format!("{stamp} {long}{stamp} {long}{stamp} end\r\n{stamp} last").into_bytes();
     let engine = FakeEngine::new(move |request| match request {
         request if request.starts_with("GET /containers/docker-id/logs") => (200, whole.clone()),

@@ -80,7 +80,8 @@ impl Listing {
         if !found.is_dir() {
             return self.line(path, &found, stdout);
         }
-        let (names, folder) = (names(&at)?, guest_path(mounts, path));
+        let names = names(&at)?;
+        let folder = guest_path(mounts, path);
         if headed {
             writeln!(stdout, "{path}:")?;
         }

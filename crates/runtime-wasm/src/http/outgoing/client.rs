@@ -281,8 +281,8 @@ pub(super) async fn within_timeouts(
     permit: OwnedSemaphorePermit,
 ) -> Result<Response<WasiBody>, Error> {
     let response = timeout(options.first_byte_timeout.unwrap_or(TIMEOUT), response).await;
-    let (response, gap_max) =
-        (response.map_err(|_| Error::ConnectionReadTimeout)?, options.between_bytes_timeout.unwrap_or(TIMEOUT));
+    let response = response.map_err(|_| Error::ConnectionReadTimeout)?;
+    let gap_max = options.between_bytes_timeout.unwrap_or(TIMEOUT);
     Ok(response.map(|incoming| TimedBody { incoming, gap_max, gap: None, _permit: permit }.boxed_unsync()))
 }
 

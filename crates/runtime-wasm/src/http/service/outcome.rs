@@ -27,7 +27,8 @@ pub(super) struct Outcome {
 
 impl Outcome {
     pub(super) fn of<B>(service: &Arc<Service>, request: &Request<B>) -> Self {
-        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let method = request.method().clone();
+        let uri = request.uri().clone();
         Self { service: Arc::clone(service), method, uri, is_accounted_for: false }
     }
 

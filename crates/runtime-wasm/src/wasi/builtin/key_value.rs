@@ -78,7 +78,8 @@ where
 {
     instance.func_wrap_async(name, move |mut guest: Context<'_>, parameters: P| {
         Box::new(async move {
-            let (caller, (bucket, call, convert)) = (caller(guest.data_mut()), prepare(parameters));
+            let caller = caller(guest.data_mut());
+            let (bucket, call, convert) = prepare(parameters);
             let name = &caller.table.get(&bucket)?.name;
             let answering = call.map(|call| caller.container.key_value(name, call));
             let answer = async { answering?.await }.await;

@@ -120,11 +120,13 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
         path_readlink(fd: i32, path: i32, len: i32, target: i32, room: i32, out: i32) {
             let (fd, path, len) = call.resolve(fd, path, len, Access::NoFollow).await?;
             let room = (room as u32).min(PATH_MAX as u32) as i32;
-            let (target, out) = (call.buffer(target, room as u32)?, call.buffer(out, u32::guest_size())?);
+            let target = call.buffer(target, room as u32)?;
+            let out = call.buffer(out, u32::guest_size())?;
         }
         path_filestat_get(fd: i32, flags: i32, path: i32, len: i32, out: i32) {
             let (fd, path, len) = call.resolve(fd, path, len, Access::following(follows(flags)?)).await?;
-            let (flags, out) = (0, call.buffer(out, Filestat::guest_size())?);
+            let flags = 0;
+            let out = call.buffer(out, Filestat::guest_size())?;
         }
         path_filestat_set_times(fd: i32, flags: i32, path: i32, len: i32, read: i64, written: i64, which: i32) {
             let (fd, path, len) = call.resolve(fd, path, len, Access::following(follows(flags)?)).await?;
@@ -301,8 +303,10 @@ impl<'a, 'memory> Call<'a, 'memory> {
         let found = spawn_blocking(move || for_wasmtime(path.locate(&mounts, access)?, false)).await;
         let found = found.map_err(|error| error_of(self.guest, &error))?;
         self.meter = found.meter;
-        let (here, none) = (GuestPtr::new((self.own.put(b".")?, 1)), Rights::empty());
-        let (mut own, wasi) = (self.own.memory(), &mut self.guest.wasi);
+        let here = GuestPtr::new((self.own.put(b".")?, 1));
+        let none = Rights::empty();
+        let mut own = self.own.memory();
+        let wasi = &mut self.guest.wasi;
         let fd = wasi
             .path_open(&mut own, fd.into(), Lookupflags::empty(), here, Oflags::DIRECTORY, none, none, Fdflags::empty())
             .await?;

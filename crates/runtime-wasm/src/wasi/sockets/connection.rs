@@ -96,7 +96,9 @@ impl Reader {
 
     /// Reads no more.
     pub(crate) fn shut(&mut self) {
-        (self.half, self.ahead, self.broken) = (None, Bytes::new(), false);
+        self.half = None;
+        self.ahead = Bytes::new();
+        self.broken = false;
     }
 }
 

@@ -55,7 +55,8 @@ impl Lookup {
             // The node may ask its own resolver over a socket.
             let descriptor = net.pod.files.acquire().map_err(|_| LookupFault::TooMany)?;
             let resolving = net.host.resolve(&net.uid, name);
-            let (platform, name) = (Arc::clone(&net.platform), name.to_owned());
+            let platform = Arc::clone(&net.platform);
+            let name = name.to_owned();
             State::Asking(net.io.spawn(async move {
                 let _descriptor = descriptor;
                 let addresses = resolving.await.map_err(|_| LookupFault::Unresolvable)?;

@@ -135,8 +135,10 @@ impl Default for Options {
     /// Linux' defaults.
     fn default() -> Self {
         let second = 1_000_000_000;
-        let (receive_buffer, send_buffer) = (BUFFER as u64, BUFFER as u64);
-        let (idle, interval) = (7_200 * second, 75 * second);
+        let receive_buffer = BUFFER as u64;
+        let send_buffer = BUFFER as u64;
+        let idle = 7_200 * second;
+        let interval = 75 * second;
         Self { keep_alive: false, idle, interval, count: 9, hops: 64, receive_buffer, send_buffer }
     }
 }
@@ -321,13 +323,16 @@ impl TcpSocket {
             _ => return Poll::Ready(Err(Fault::InvalidState)),
         };
         let dialed = ready!(Pin::new(&mut connecting.dialing).poll(cx));
-        let (at, peer, claim) = (connecting.at, connecting.peer, connecting.claim.take());
+        let at = connecting.at;
+        let peer = connecting.peer;
+        let claim = connecting.claim.take();
         let held = connecting.held.take();
         let (state, result) = match (dialed, held) {
             (Ok(Ok(stream)), Some(held)) => {
                 let stream: Box<dyn Stream> = Box::new(Inside(stream));
                 let (reader, writer) = split(stream, held, &self.net.io);
-                let (reader, writer) = (Some(reader), Some(writer));
+                let reader = Some(reader);
+                let writer = Some(writer);
                 (State::Connected(Connected { at, peer, reader, writer, _claim: claim }), Ok(()))
             }
             (Ok(Err(error)), _) => {

@@ -153,7 +153,8 @@ async fn wait_in_wasmtime(
     if wanted.is_empty() {
         return std::future::pending().await;
     }
-    let (count, align) = (wanted.len() as u32, Subscription::guest_align());
+    let count = wanted.len() as u32;
+    let align = Subscription::guest_align();
     let mut bytes = vec![0_u8; (count * (Subscription::guest_size() + Event::guest_size())) as usize + align];
     let start = bytes.as_ptr().align_offset(align);
     let mut memory = GuestMemory::Unshared(&mut bytes[start..]);

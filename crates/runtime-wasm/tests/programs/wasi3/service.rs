@@ -98,7 +98,8 @@ fn text(status: u16, words: String) -> Response {
 fn grpc(request: Request, times: usize) -> Response {
     let field = |name: &str, value: &str| Fields::from_list(&[(name.to_owned(), value.into())]).unwrap();
     let (mut asked, _) = Request::consume_body(request, wit_future::new(|| Ok(())).1);
-    let ((mut to, body), (end, trailers)) = (wit_stream::new(), wit_future::new(|| Ok(None)));
+    let (mut to, body) = wit_stream::new();
+    let (end, trailers) = wit_future::new(|| Ok(None));
     wit_bindgen::spawn_local(async move {
         // A message has a flag and its length in five bytes before it.
         let mut message = Vec::new();

@@ -67,14 +67,16 @@ impl Subject<'_> {
 }
 
 fn job(job: &Subject<'_>) -> bool {
-    let (spec, status) = (&job.value["spec"], &job.value["status"]);
+    let spec = &job.value["spec"];
+    let status = &job.value["status"];
     let runs = |pod: &Value| pod["status"]["phase"] != "Succeeded" && pod["status"]["phase"] != "Failed";
     let is_counted = condition(&job.value, "Complete").is_none() || status["succeeded"] == spec["completions"];
     (is_finished(&job.value) || spec["suspend"] == true) && is_counted && !job.owned(&PODS).iter().any(runs)
 }
 
 fn cron_job(cron_job: &Subject<'_>) -> bool {
-    let (value, jobs) = (&cron_job.value, cron_job.owned(&JOBS));
+    let value = &cron_job.value;
+    let jobs = cron_job.owned(&JOBS);
     let last = value["status"]["lastScheduleTime"].as_str().and_then(|time| Timestamp::parse(time).ok());
     let last = last.or(cron_job.object.metadata().creation_timestamp);
     let is_on_time = last.is_some_and(|last| last.as_secs() / 60 >= cron_job.due.as_secs() / 60);
@@ -84,7 +86,8 @@ fn cron_job(cron_job: &Subject<'_>) -> bool {
 }
 
 fn quota(quota: &Subject<'_>) -> bool {
-    let (view, namespace) = (quota.view, Some(&*quota.object.key().namespace));
+    let view = quota.view;
+    let namespace = Some(&*quota.object.key().namespace);
     let used = |name: &str| match name.strip_prefix("count/") {
         Some(counted) => {
             let resource = view.resources().into_iter().find(|resource| resource.to_string() == counted);

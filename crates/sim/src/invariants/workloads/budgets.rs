@@ -24,7 +24,8 @@ impl Budgets {
             return Ok(());
         }
         for budget in view.list(&POD_DISRUPTION_BUDGETS, None) {
-            let (value, spare) = (budget.value(None), self.0.entry(budget.key().clone()).or_default());
+            let value = budget.value(None);
+            let spare = self.0.entry(budget.key().clone()).or_default();
             for pod in changes.iter().filter_map(evicted).filter(|pod| protects(view, &value, pod)) {
                 require(*spare > 0, "evictions keep a budget", || format!("{} needs {}", budget.key(), pod.key()))?;
                 *spare -= 1;

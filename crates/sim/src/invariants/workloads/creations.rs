@@ -57,7 +57,8 @@ impl Creations {
     fn pod_of_job<'a>(&self, pod: &Object, uid: &Uid, job: &Value, siblings: impl Objects<'a>) -> Checked {
         let active: Vec<Value> = siblings.filter(|pod| is_active(pod)).map(|pod| index(pod)).collect();
         let succeeded: Vec<&Value> = self.succeeded.get(uid).into_iter().flat_map(BTreeMap::values).collect();
-        let (spec, own) = (&job["spec"], index(pod));
+        let spec = &job["spec"];
+        let own = index(pod);
         let is_index_taken = !own.is_null() && (active.contains(&own) || succeeded.contains(&&own));
         let is_decided = ["SuccessCriteriaMet", "FailureTarget"].iter().any(|name| condition(job, name).is_some());
         let bounds = [
@@ -101,7 +102,8 @@ fn daemon<'a>(pod: &Object, mut siblings: impl Objects<'a>) -> Checked {
 
 /// The use and the limit of each quota that counts objects like this one. An ended or terminating pod may have given its share back.
 pub(super) fn quotas<'a>(view: &'a View, object: &'a Object) -> impl Iterator<Item = (usize, usize)> + 'a {
-    let (resource, namespace) = (&object.key().resource, Some(&*object.key().namespace));
+    let resource = &object.key().resource;
+    let namespace = Some(&*object.key().namespace);
     view.list(&RESOURCE_QUOTAS, namespace).filter_map(move |quota| {
         let name = if *resource == PODS { "pods".to_owned() } else { format!("count/{resource}") };
         let hard = number(view.decode::<Value>(quota)?["spec"]["hard"].get(name)?);

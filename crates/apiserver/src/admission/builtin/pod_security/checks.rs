@@ -251,7 +251,8 @@ fn host_ports(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     if containers.is_empty() {
         return None;
     }
-    let (uses, what) = (plural("uses", "use", containers.len()), plural("hostPort", "hostPorts", ports.len()));
+    let uses = plural("uses", "use", containers.len());
+    let what = plural("hostPort", "hostPorts", ports.len());
     let ports = ports.into_iter().collect::<Vec<_>>().join(", ");
     violation("hostPort", format!("{} {uses} {what} {ports}", many("container", &containers)))
 }
@@ -306,11 +307,14 @@ fn se_linux(pod: &Pod<'_>, version: Version) -> Option<Violation> {
         "container_engine_t" => version >= Version::Minor(31),
         _ => false,
     };
-    let (mut types, mut has_user, mut has_role) = (BTreeSet::new(), false, false);
+    let mut types = BTreeSet::new();
+    let mut has_user = false;
+    let mut has_role = false;
     let setters = pod.setters(|context| {
         let options = &context["seLinuxOptions"];
         let kind = text(options, "type");
-        let (user, role) = (!text(options, "user").is_empty(), !text(options, "role").is_empty());
+        let user = !text(options, "user").is_empty();
+        let role = !text(options, "role").is_empty();
         if !is_allowed(kind) {
             types.insert(kind);
         }

@@ -84,7 +84,9 @@ impl Policy {
             level: levels[mode].map_or(Level::Privileged, |(level, _)| level),
             version: versions[mode].unwrap_or(Version::Latest),
         };
-        let (enforce, audit, mut warn) = (standard(0), standard(1), standard(2));
+        let enforce = standard(0);
+        let audit = standard(1);
+        let mut warn = standard(2);
         // Enforcing a level implies warnings about templates that violate it.
         if levels[2].is_none() && levels[0].is_some_and(|(level, is_valid)| is_valid && level > warn.level) {
             warn.level = enforce.level;

@@ -94,7 +94,8 @@ impl Harness {
             return coracle_api::Status::bad_request(why).into();
         }
         self.tokens += 1;
-        let (pod, seconds) = (&body["spec"]["boundObjectRef"]["name"], &body["spec"]["expirationSeconds"]);
+        let pod = &body["spec"]["boundObjectRef"]["name"];
+        let seconds = &body["spec"]["expirationSeconds"];
         let token = format!("token {} of {} for {seconds} s", self.tokens, pod.as_str().unwrap());
         Response::json(201, json!({"status": {"token": token}}).to_string())
     }

@@ -38,7 +38,8 @@ impl RuntimeHost for Servers {
     }
 
     fn connect_http(&self, _: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
-        let (number, open) = (self.opened.fetch_add(1, Ordering::Relaxed) + 1, Arc::clone(&self.open));
+        let number = self.opened.fetch_add(1, Ordering::Relaxed) + 1;
+        let open = Arc::clone(&self.open);
         let answer = hyper::service::service_fn(move |request: Request<Incoming>| async move {
             let path = request.uri().path();
             sleep(if path == "/late" { 5 * SECOND } else { Duration::ZERO }).await;
@@ -58,7 +59,8 @@ impl RuntimeHost for Servers {
             let is_dead = to.host == "dead-at-first" && number == 1;
             tokio::spawn(async move {
                 sleep(if is_dead { 10 * TIMEOUT } else { Duration::ZERO }).await;
-                let (server, _open) = (hyper_util::server::conn::auto::Builder::new(TokioExecutor::new()), open);
+                let server = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
+                let _open = open;
                 server.serve_connection(TokioIo::new(far), answer).await
             });
             Ok(HttpConnection { stream: Box::pin(near.compat()), is_http2: is_tls, is_reusable: to.host != "service" })
@@ -98,7 +100,8 @@ async fn get(client: &HttpClient, uri: &str) -> String {
 #[tokio::test(start_paused = true)]
 async fn a_client_reuses_its_own_connections_until_they_were_idle_for_long() {
     let servers = Arc::default();
-    let (one, other) = (client(&servers), client(&servers));
+    let one = client(&servers);
+    let other = client(&servers);
     for _ in 0..2 {
         assert_eq!(get(&one, "http://outside/").await, r#"1 HTTP/1.1 Some("outside")."#);
         assert_eq!(get(&one, "https://outside/").await, "2 HTTP/2.0 None.");
@@ -175,7 +178,8 @@ async fn a_refused_certificate_has_its_own_error_and_an_explanation() {
 #[tokio::test(start_paused = true)]
 async fn a_dead_http2_connection_is_replaced_with_and_without_a_timeout_of_the_guest() {
     for first_byte_timeout in [None, Some(SECOND)] {
-        let (client, began) = (client(&Arc::default()), Instant::now());
+        let client = client(&Arc::default());
+        let began = Instant::now();
         let options = RequestOptions { first_byte_timeout, ..RequestOptions::default() };
         assert!(!fetch(&client, "https://dead-at-first/", options).await.ends_with('.'));
         assert!(began.elapsed() < 60 * SECOND, "{:?}", began.elapsed());

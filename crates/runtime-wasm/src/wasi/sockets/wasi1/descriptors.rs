@@ -153,7 +153,8 @@ impl Call<'_> {
             | Rights::POLL_FD_READWRITE
             | Rights::SOCK_ACCEPT
             | Rights::SOCK_SHUTDOWN;
-        let (fs_filetype, fs_flags) = (Filetype::SocketStream, self.socket()?.flags);
+        let fs_filetype = Filetype::SocketStream;
+        let fs_flags = self.socket()?.flags;
         let stat = Fdstat { fs_filetype, fs_flags, fs_rights_base: rights, fs_rights_inheriting: rights };
         Ok(self.memory.write(pointer(out), stat)?)
     }
@@ -165,7 +166,8 @@ impl Call<'_> {
 
     pub(super) fn fd_filestat_get(&mut self, out: i32) -> Result<(), Error> {
         self.socket()?;
-        let (filetype, ino) = (Filetype::SocketStream, self.fd.into());
+        let filetype = Filetype::SocketStream;
+        let ino = self.fd.into();
         let stat = Filestat { dev: 0, ino, filetype, nlink: 1, size: 0, atim: 0, mtim: 0, ctim: 0 };
         Ok(self.memory.write(pointer(out), stat)?)
     }

@@ -53,8 +53,10 @@ impl Socket {
     }
 
     fn ways(&mut self) -> SocketResult<(DynInputStream, DynOutputStream)> {
-        let (reader, writer) = (self.tcp.take_reader()?, self.tcp.take_writer()?);
-        let (from, to) = (In::new(reader), Out::new(writer));
+        let reader = self.tcp.take_reader()?;
+        let writer = self.tcp.take_writer()?;
+        let from = In::new(reader);
+        let to = Out::new(writer);
         self.ways = Some((from.clone(), to.clone()));
         Ok((Box::new(from), Box::new(to)))
     }

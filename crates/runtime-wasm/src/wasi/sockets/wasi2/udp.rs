@@ -118,9 +118,11 @@ impl udp::HostUdpSocket for Sockets<'_> {
             return Err(SocketError::trap(wasmtime::Error::msg("the socket's streams are not dropped yet")));
         }
         let socket = &mut self.udp(&this)?.socket;
-        let (inbox, port) = (socket.inbox()?, socket.port()?);
+        let inbox = socket.inbox()?;
+        let port = socket.port()?;
         socket.connect(remote_address.map(SocketAddr::from))?;
-        let (to, family) = (socket.remote(), socket.family);
+        let to = socket.remote();
+        let family = socket.family;
         let only = to.map(|to| SocketAddr::new(to.ip(), to.port()));
         let from = self.table.push_child(In { inbox, only, family }, &parent)?;
         let to = self.table.push_child(Out { port, to, permitted: 0 }, &parent)?;
